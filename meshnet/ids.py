@@ -107,6 +107,18 @@ NON_SERVICE_KEY_PREFIXES = ROUTE_KEY_PREFIX, DOMAIN_KEY_PREFIX
 _BUILT_IN_TYPES = {"peer-record", "mac-table", "endpoint-table", ADDRESS_OWNERS.type, RECORD_MAP}
 KUBERNETES_MEMBERS = ChannelId("kubernetes-members", "lww-map")
 """The channel that relates peers to Kubernetes Nodes."""
+ADOPTING_TYPES = frozenset({"or-map", "or-set", "counter"})
+"""The CRDTs in which a writer can adopt the entries of a departed one (wire.md section 6.9)."""
+ADOPTION_MARK = b"*" + (2**63).to_bytes(8, "big")
+"""The key of the entry that marks a fragment with adopted entries.
+
+Release 0.5 reads it as a retirement, and so never collects a fragment that it cannot read whole.
+"""
+
+
+def is_node(capabilities: int) -> bool:
+    """Return True if these are the capability bits of a node, and not those of a program."""
+    return capabilities & (ENFORCES_POLICY | TRANSIENT) == ENFORCES_POLICY
 
 
 def is_application_channel(channel: ChannelId) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import AsyncExitStack
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from meshnet.aio import clock
@@ -15,6 +16,7 @@ from meshnet.aio.reaper import Reaper
 from meshnet.aio.removal_hooks import RemovalHooks
 from meshnet.aio.replication import Replication
 from meshnet.aio.state_waits import StateWaits
+from meshnet.core.gossip.channels.manager import LatticeT, find_builtin_kind
 from meshnet.errors import LocalProtocolError
 from meshnet.events import (
     ChannelEvent,
@@ -68,6 +70,7 @@ class Runtime:
         self.udp = udp
         self.listen_address = listen_address
         self._on_event = on_event
+        self._loop = asyncio.get_running_loop()
         self.is_running = True
         self.channels: dict[ChannelId, Channel[Any]] = {}
         handlers = {flush.TOPIC: flush.WriterFlusher(engine, self.drain).serve}
@@ -110,8 +113,29 @@ class Runtime:
     def ensure_removal_hooks(self) -> RemovalHooks:
         """Return the removal hooks, created on first use. Raises LocalProtocolError if stopped."""
         if self.removal_hooks is None:
-            self.removal_hooks = RemovalHooks(self._get_engine(), self.drain, self.replication)
+            self.removal_hooks = RemovalHooks(
+                self._get_engine(), self.drain, self.replication, self._let_go
+            )
         return self.removal_hooks
+
+    def open_channel(self, name: str, kind: type[LatticeT]) -> Channel[LatticeT]:
+        """Open a channel, or return it if it is open. Raises ConfigError."""
+        from meshnet.aio.channel import Channel
+
+        opened = self.engine.open_channel(name, kind, clock.now())
+        if opened.id not in self.channels:
+            on_write = partial(self.replication.add_write, opened.id)
+            self.channels[opened.id] = Channel(
+                self.engine, opened, self.drain, self.waits.is_sync_imminent, self._loop, on_write
+            )
+            self.drain()
+        return self.channels[opened.id]
+
+    async def _let_go(self, channel: ChannelId, peer: PeerName, keeps_adopted: bool) -> None:
+        kind = find_builtin_kind(channel)
+        assert kind is not None, "only built-in types have adopted entries"
+        opened = self.channels.get(channel) or self.open_channel(channel.name, kind)
+        await opened._let_go(peer, keeps_adopted=keeps_adopted)
 
     def start_reaper(self, lease_s: float) -> Reaper:
         """Start releasing the ephemeral peers that have been unreachable for ``lease_s``."""

@@ -9,11 +9,14 @@ from typing import Generic, TypeVar
 
 from meshnet.aio.loop_check import Loop, check_loop
 from meshnet.errors import LocalProtocolError
+from meshnet.events import ChannelChanged
 
 T = TypeVar("T")
 
 # A reader that lags by more items than this must resynchronise.
 MAX_BEHIND = 65536
+# An item counts once more for each of these bytes in its values, which bounds the memory.
+_BYTES_PER_ITEM = 1024
 
 
 class Stream(AsyncIterator[T], Generic[T]):
@@ -23,18 +26,19 @@ class Stream(AsyncIterator[T], Generic[T]):
         self._loop = loop
         self._advice = advice
         self._unread: deque[T] = deque()
-        self._largest_burst = 0
+        self._weight = self._largest_burst = 0
         self._arrived = asyncio.Event()
         self._ended = self._overflowed = False
 
     def add(self, items: Iterable[T]) -> None:
-        lag = len(self._unread)
-        if not self._overflowed:
-            self._unread.extend(items)
+        lag = self._weight
+        for item in () if self._overflowed else items:
+            self._unread.append(item)
+            self._weight += _weigh(item)
         # Items that arrive together are no sign of a slow reader, however many they are.
-        burst = len(self._unread) - lag
+        burst = self._weight - lag
         self._largest_burst = max(burst, self._largest_burst) if lag else burst
-        if len(self._unread) - self._largest_burst >= MAX_BEHIND:
+        if self._weight - self._largest_burst >= MAX_BEHIND:
             self._unread.clear()
             self._overflowed = True
         self._arrived.set()
@@ -54,4 +58,11 @@ class Stream(AsyncIterator[T], Generic[T]):
                 raise StopAsyncIteration
             self._arrived.clear()
             await self._arrived.wait()
-        return self._unread.popleft()
+        self._weight -= _weigh(item := self._unread.popleft())
+        return item
+
+
+def _weigh(item: object) -> int:
+    changes = item.changes if isinstance(item, ChannelChanged) else (item,)
+    values = (getattr(each, side, None) for each in changes for side in ("before", "after"))
+    return 1 + sum(len(value) for value in values if isinstance(value, bytes)) // _BYTES_PER_ITEM

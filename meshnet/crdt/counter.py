@@ -1,27 +1,33 @@
 """A PN-counter, with monotonic increment and decrement totals per origin.
 
 Each incarnation of a peer is a separate origin. Old incarnations are eventually retired into one
-pair of totals, which supersedes any later information about them.
+pair of totals, which supersedes any later information about them. Totals join by their maximum, so
+any number of peers can adopt a departed writer's, and they still count once.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from itertools import chain
 from typing import NamedTuple, Self
 
 from meshnet.crdt.base import (
+    MAX_ADOPTED_INCARNATION,
     MAX_COUNTER,
     CounterExhausted,
     Lattice,
     Operation,
     ValueChange,
     advance_origin,
+    ignore_bad_entry,
+    pack_adoption_mark,
     pack_u64,
+    read_adopted_peer,
     read_counter,
 )
 from meshnet.crdt.dots import Origin
 from meshnet.crdt.incarnations import IncarnationIndex
-from meshnet.ids import PeerName
+from meshnet.ids import ADOPTION_MARK, PEER_NAME_BYTES, PeerName
 from meshnet.wire.cursor import Cursor, MalformedError
 
 
@@ -44,6 +50,8 @@ class _Totals(NamedTuple):
 
 _ZERO = _Totals(0, 0)
 _RETIRED_KEY = b"<"
+_ADOPTED = b"="
+"""Precedes the author's name, which precedes the key that the author would use."""
 
 
 class _Retired(NamedTuple):
@@ -62,6 +70,7 @@ class Counter(Lattice[ValueChange[int]]):
     __slots__ = ("_additions", "_incarnations", "_is_unmerged", "_retired", "_totals", "_value")
     name = "counter"
     needs_sync = False
+    _is_collectable = True
 
     def __init__(self) -> None:
         self._totals: dict[Origin, _Totals] = {}
@@ -173,24 +182,34 @@ class Counter(Lattice[ValueChange[int]]):
         return f"{type(self).__name__}({self._value})"
 
     def to_entries(self, writer: PeerName, about: Self | None = None) -> dict[bytes, bytes]:
-        retired = self._retired.get(writer)
         origins: Iterable[Origin] = self._totals
+        peers: Iterable[PeerName] = self._retired
         if about is not None:
-            last = about._retired.get(writer, _NONE_RETIRED).last
-            origins = [*about._totals, *self._incarnations.between(writer, 0, last)]
-        entries = {
-            pack_u64(origin.incarnation): b"".join(map(pack_u64, self._totals[origin]))
-            for origin in origins
-            if origin.peer == writer and origin in self._totals
-        }
-        if retired is not None:
-            entries[_RETIRED_KEY] = b"".join(map(pack_u64, (retired.last, *retired.totals)))
+            peers = about._retired
+            covered = (self._incarnations.between(p, 0, about._retired[p].last) for p in peers)
+            origins = chain(about._totals, *covered)
+        entries = pack_adoption_mark(self, writer)
+        for origin in filter(self._totals.__contains__, origins):
+            key = _build_key(pack_u64(origin.incarnation), origin.peer, writer)
+            entries[key] = b"".join(map(pack_u64, self._totals[origin]))
+        for peer in filter(self._retired.__contains__, peers):
+            last, totals = self._retired[peer]
+            if peer == writer or last < MAX_ADOPTED_INCARNATION:
+                key = _build_key(_RETIRED_KEY, peer, writer)
+                entries[key] = b"".join(map(pack_u64, (last, *totals)))
         return entries
 
     def join_entry(self, writer: PeerName, key: bytes, value: bytes | None) -> None:
+        if key == ADOPTION_MARK:
+            return
+        peer = writer
+        if len(key) > PEER_NAME_BYTES and key.startswith(_ADOPTED):
+            cursor = Cursor(key.removeprefix(_ADOPTED))
+            peer = read_adopted_peer(cursor, writer)
+            key = cursor.read_rest()
         if key != _RETIRED_KEY:
             cursor = Cursor(key)
-            origin = Origin(writer, cursor.read_u64())
+            origin = Origin(peer, cursor.read_u64())
             cursor.finish()
         # A deleted entry has been absorbed into the retired totals.
         if value is None:
@@ -201,10 +220,43 @@ class Counter(Lattice[ValueChange[int]]):
         cursor.finish()
         if totals == _ZERO:
             raise MalformedError("zero totals must not be written")
-        if last is not None:
-            self._join_retired(writer, _Retired(last, totals))
-        else:
+        if last is None:
             self._join(origin, totals)
+        elif peer == writer or last < MAX_ADOPTED_INCARNATION:
+            self._join_retired(peer, _Retired(last, totals))
+        else:
+            raise MalformedError("only a writer can retire its last incarnations")
+
+    def select_needed(
+        self, writer: PeerName, entries: Iterable[tuple[bytes, bytes]], *, omits_own: bool = False
+    ) -> Self | None:
+        """Return the totals of these entries that no greater ones supersede."""
+        part = self.from_entries(dict(entries), writer, ignore_bad_entry)
+        omitted = writer if omits_own else None
+        needed = type(self)()
+        for origin in part._totals:
+            if origin in self._totals and origin.peer != omitted:
+                needed._join(origin, self._totals[origin])
+        for peer in part._retired:
+            if peer not in self._retired or peer == omitted:
+                continue
+            if self._retired[peer].last >= MAX_ADOPTED_INCARNATION:
+                return None
+            needed._join_retired(peer, self._retired[peer])
+        return needed
+
+    def has_adopted(self, writer: PeerName) -> bool:
+        return any(peer != writer for peer in chain(self._incarnations.peers(), self._retired))
+
+    def erase(self, writer: PeerName) -> Self:
+        """Return a delta that retires all incarnations of ``writer``, with a sum of zero."""
+        origins = self._incarnations.between(writer, 0, MAX_ADOPTED_INCARNATION - 1)
+        last = self._retired.get(writer, _NONE_RETIRED).last + 1
+        last = max([last, *(origin.incarnation for origin in origins)])
+        delta = type(self)()
+        if (origins or writer in self._retired) and last < MAX_ADOPTED_INCARNATION:
+            delta._join_retired(writer, _Retired(last, _Totals(1, 1)))
+        return delta
 
     def retire(self, origin: Origin) -> Self:
         """Return a delta that merges the counter totals of a peer's old incarnations."""
@@ -217,3 +269,7 @@ class Counter(Lattice[ValueChange[int]]):
             if max(totals) < MAX_COUNTER:
                 delta._join_retired(origin.peer, _Retired(origins[-1].incarnation, totals))
         return delta
+
+
+def _build_key(own_key: bytes, author: PeerName, writer: PeerName) -> bytes:
+    return own_key if author == writer else _ADOPTED + author + own_key

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator
+from collections.abc import Iterator, KeysView
 from typing import NamedTuple
 
 from meshnet.ids import PeerName
@@ -76,6 +76,10 @@ class DotContext:
 
     def __repr__(self) -> str:
         return f"DotContext({', '.join(map(_format_range, self))})"
+
+    def origins(self) -> KeysView[Origin]:
+        """Return the writer incarnations that have any range."""
+        return self._ranges.keys()
 
     def add(self, dot_range: DotRange) -> bool:
         """Add a range of CRDT write IDs to the set, and return True if any was new."""

@@ -7,6 +7,8 @@ has forgotten its own numbers and must not reuse one.
 
 from __future__ import annotations
 
+from collections.abc import KeysView
+
 from meshnet.crdt.dots import Origin
 from meshnet.crdt.sorted_list import SortedList
 from meshnet.ids import PeerName
@@ -25,6 +27,9 @@ class IncarnationIndex:
 
     def __init__(self) -> None:
         self._incarnations: dict[PeerName, SortedList[int]] = {}
+
+    def peers(self) -> KeysView[PeerName]:
+        return self._incarnations.keys()
 
     def add(self, origin: Origin) -> None:
         """Add a peer's process incarnation to the index, unless it is already present."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import socket
 from collections.abc import Awaitable, Callable, Iterator
@@ -15,7 +16,7 @@ from meshnet.aio.polling import poll_until
 from meshnet.core.gossip.channels import manager
 from meshnet.core.gossip.state import replica
 from meshnet.crdt import LwwMap, LwwRegister, OrMap, OrSet
-from meshnet.errors import ConfigError, LocalProtocolError
+from meshnet.errors import ConfigError, DeliveryError, LocalProtocolError
 from meshnet.ids import join_host_port
 from meshnet.testing import MemoryState
 from support.two_meshes import two
@@ -174,12 +175,15 @@ def test_unreplicated_write_is_reported(
     target: str, timeout_s: float, request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def test() -> None:
-        async with mesh(request.getfixturevalue(target), timeout_s=timeout_s) as writer:
-            await writer.channel("c", OrSet).update(OrSet.add, "x")
-            writer.channel("only read", OrSet)
-            with pytest.raises(TimeoutError):
-                await writer.wait_replicated(timeout_s=0.05)
-            waiting = asyncio.create_task(writer.wait_replicated(timeout_s=FOREVER_S))
+        writer = await mesh(request.getfixturevalue(target), timeout_s=timeout_s).start()
+        await writer.channel("c", OrSet).update(OrSet.add, "x")
+        writer.channel("only read", OrSet)
+        with pytest.raises(TimeoutError):
+            await writer.wait_replicated(timeout_s=0.05)
+        waiting = asyncio.create_task(writer.wait_replicated(timeout_s=FOREVER_S))
+        with pytest.raises(DeliveryError) as lost:
+            await writer.stop()
+        assert lost.value.code == DeliveryError.NOT_REPLICATED
         with pytest.raises(LocalProtocolError):
             await waiting
 
@@ -201,6 +205,8 @@ def test_lost_write_is_printed_if_logging_is_not_configured(
             await poll_until(lambda: all(row["state"] != "established" for row in writer.targets()))
             if written != "before the loss":
                 await channel.update(OrSet.add, "y")
+            with contextlib.suppress(DeliveryError):
+                await writer.stop()
 
     with monkeypatch.context() as patch:
         patch.setattr(logging.root, "handlers", [])

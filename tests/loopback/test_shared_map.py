@@ -365,18 +365,14 @@ def test_lost_write_does_not_replace_the_blocks_exception():
         run(test)
 
 
-def test_writer_with_a_state_or_a_plain_channel_only_warns(caplog):
+def test_writer_with_a_state_only_warns(caplog):
     async def test():
         with reserve_address() as address:
-            async with mesh(address, state=MemoryState()) as stored, mesh(address) as plain:
+            async with mesh(address, state=MemoryState()) as stored:
                 await (await stored.map("m", allow_offline=True)).put("key", b"")
-                await plain.channel("c", OrMap).update(OrMap.put, "key", b"")
 
     run(test)
-    assert [each.channel for each in caplog.records if each.levelno >= logging.WARNING] == [
-        "c",
-        "m",
-    ]
+    assert [each.channel for each in caplog.records if each.levelno >= logging.WARNING] == ["m"]
 
 
 @pytest.mark.parametrize("last", ["first peer", "after a goodbye", "after a crash"])

@@ -7,9 +7,11 @@ from typing import Any
 import pytest
 
 from meshnet.core.gossip.channels.manager import (
+    OpenChannel,
+)
+from meshnet.core.gossip.channels.open_channel import (
     COMPACTION_GROWTH_FACTOR,
     COMPACTION_MIN_ENTRIES,
-    OpenChannel,
 )
 from meshnet.crdt import Counter, Lattice, OrMap, OrSet
 from support.channels import Member, fold_from_scratch, get_visible_state

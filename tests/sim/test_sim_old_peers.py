@@ -85,7 +85,7 @@ def test_record_of_a_stopped_old_peer_is_not_reported_as_too_old(cluster, restar
         new.stop()
         new.start()
     cluster.run_for(1 if restarts else 61)
-    assert new.engine.parts.records[old.name].is_too_old
+    assert new.engine.parts.records[old.name].predates_last_release
     assert "peer-too-old" not in list_troubles(new)
 
 
@@ -93,12 +93,12 @@ def test_old_peer_behind_a_tolerant_neighbour_gets_no_session(cluster, monkeypat
     """A host of 0.5 links to both releases, and passes on the records of each."""
     new, old = cluster.add("new", discovery=False), cluster.add("old", discovery=False, **OLD)
     relay = cluster.add("relay", discovery=False)
-    is_too_old = PeerRecord.is_too_old.fget
+    is_too_old = PeerRecord.predates_last_release.fget
 
     def is_too_old_for_new_host(record):
         return is_too_old(record) and record is new.engine.parts.records.get(record.name)
 
-    monkeypatch.setattr(PeerRecord, "is_too_old", property(is_too_old_for_new_host))
+    monkeypatch.setattr(PeerRecord, "predates_last_release", property(is_too_old_for_new_host))
     for host in (old, new):
         host.connect(relay)
     cluster.run_for(120)

@@ -125,7 +125,7 @@ class Member:
 
         If an error message is passed, report the write as failed.
         """
-        self.channels.flush()
+        self.channels.flush(may_block=True)
         records = self.channels.records_to_write()
         if write_error:
             self.channels.write_failed(write_error)

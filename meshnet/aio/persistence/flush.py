@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from typing import TYPE_CHECKING
 
 from meshnet.aio import clock
 from meshnet.aio.polling import poll_until
 from meshnet.core.engine.engine import Engine
 from meshnet.errors import StateError
+from meshnet.ids import PeerName
 
 if TYPE_CHECKING:
     from meshnet.aio.rpc import Question
@@ -41,6 +42,18 @@ async def flush_received(
     await poll_until(is_finished)
 
 
+async def flush_writers(
+    engine: Engine, drain: Callable[[], None], writers: Container[PeerName]
+) -> None:
+    """Write these peers' fragments to disk, with those that they build on. Raises StateError."""
+    heads = engine.channels.list_unsaved(writers)
+
+    def is_done() -> bool:
+        return all(engine.channels.is_version_persisted(*each) for each in heads)
+
+    await flush_received(lambda: engine, drain, is_done)
+
+
 class WriterFlusher:
     """Serves `TOPIC`. Concurrent requests share a write, so no member can saturate the disk."""
 
@@ -54,12 +67,7 @@ class WriterFlusher:
         engine = self._engine
         if not engine.config.durable:
             raise StateError("it has no persistent state")
-        heads = engine.channels.list_unsaved(request.peer)
-
-        def is_done() -> bool:
-            return all(engine.channels.is_version_persisted(*each) for each in heads)
-
         await asyncio.sleep(self._next_write_at - clock.now())
         self._next_write_at = clock.now() + MIN_WRITE_INTERVAL_S
-        await flush_received(lambda: engine, self._drain, is_done)
+        await flush_writers(engine, self._drain, {request.peer})
         return b""

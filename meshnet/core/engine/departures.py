@@ -71,20 +71,9 @@ def has_left(components: Components, peer: PeerName) -> bool:
     return removal is not None and removal.is_self_signed
 
 
-def is_ephemeral(components: Components, peer: PeerName) -> bool:
-    """Return True if its invitation or its peer record marks a host as ephemeral."""
-    if (gate := components.gate) is not None:
-        if peer in gate.roster.admins:
-            return False
-        if peer in gate.roster.ephemeral_members:
-            return True
-    record = components.records.get(peer)
-    return record is not None and bool(record.description.capabilities & EPHEMERAL)
-
-
 def compute_expiry(components: Components, peer: PeerName, absence: Absence) -> float | None:
     """Return when the shortest lease of an unreachable host expires, or None if none does."""
-    if not is_ephemeral(components, peer):
+    if not components.is_ephemeral(peer):
         return absence.until
     return min(absence.since + components.config.ephemeral_lease_s, absence.until or math.inf)
 
@@ -174,7 +163,7 @@ class DepartureTracker:
             yield Trouble("ephemeral-admin", text, "", "Remove the option from this host.")
         if waiting := self._without_quorum:
             cause = "more hosts were lost than are reachable, which may be a partition"
-            command = "evict --keep-invitation" if gate else "rmpeer --data"
+            command = "evict --keep-invitation" if gate else "rmpeer"
             advice = f"Restore the network. If the hosts are gone, run `meshnet {command} HOST...`."
         elif waiting := self._without_admin:
             cause = "no admin that can sign their eviction is reachable"

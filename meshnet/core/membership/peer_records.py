@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from meshnet.core.gossip.state.events import Changed
 from meshnet.core.gossip.state.replica import Replica
 from meshnet.core.topology.records import (
@@ -11,7 +13,7 @@ from meshnet.core.topology.records import (
     read_record,
     update_record,
 )
-from meshnet.ids import PeerName
+from meshnet.ids import PeerName, is_node
 from meshnet.wire.crypto import convert_public_to_x25519
 from meshnet.wire.cursor import MalformedError
 
@@ -20,14 +22,25 @@ MIN_NAME_DIGITS = 8
 
 
 class KnownRecords(dict[PeerName, PeerRecord]):
-    """The newest valid peer record (identity, addresses, links) of each peer, including ours."""
+    """The newest valid peer record (identity, addresses, links) of each peer, including ours.
 
-    def __init__(self) -> None:
+    ``has_adoptions`` returns True while the replica has adopted entries.
+    """
+
+    def __init__(self, has_adoptions: Callable[[], bool]) -> None:
         super().__init__()
+        self._has_adoptions = has_adoptions
         self.starting: set[PeerName] = set()
         """Peers that have linked to us since their start, and have not published a link yet."""
         self.refused_at: dict[PeerName, float] = {}
         """When this peer last refused a link because the other end's release is too old."""
+
+    def is_too_old(self, record: PeerRecord) -> bool:
+        """Return True for a peer that gets neither a link nor a session (wire.md section 3.11)."""
+        if record.predates_last_release:
+            return True
+        is_program = not is_node(record.description.capabilities)
+        return not record.reads_adopted and is_program and self._has_adoptions()
 
     def has_shut_down(self, peer: PeerName) -> bool:
         """Return True if ``peer`` has announced a shutdown, or has left the mesh.

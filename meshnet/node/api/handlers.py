@@ -39,6 +39,7 @@ class _PeersRequest(Value):
 class _RemovalRequest(Value):
     peer: tuple[str, ...] = ()
     data: bool = False
+    adopted: bool = False
 
 
 class _PingRequest(Value):
@@ -146,7 +147,7 @@ class ApiHandlers:
             raise Refused(CONFLICT, f"nothing was removed: {reason}", "not_gone")
         removed: list[RemovedReport] = []
         for peer in dict.fromkeys(peers):
-            entries = self._mesh.remove_peer(peer, data=params.data)
+            entries = self._mesh.remove_peer(peer, data=params.data, adopted=params.adopted)
             nickname = known[str(peer)]["nickname"] if str(peer) in known else ""
             removed.append({"name": str(peer), "nickname": nickname, "entries": entries})
             if self._mesh.is_locked:

@@ -18,6 +18,7 @@ from meshnet.core.gossip.state.removals import (
     sign_removal,
     verify_removal,
 )
+from meshnet.core.gossip.sync.context import WriterRules
 from meshnet.core.gossip.sync.exchange import Gossip
 from meshnet.errors import AuthenticationError
 from meshnet.ids import ChannelId
@@ -57,7 +58,7 @@ def _alice(*, has_members: bool = True) -> Gossip:
         first_sequence=0,
         announces_link=lambda _writer, _peer: False,
         is_alive=lambda peer: peer in (ALICE.name, BOB.name),
-        may_write=lambda _channel, _writer: has_members,
+        rules=WriterRules(may_write=lambda _channel, _writer: has_members),
     )
     gossip.neighbour_up(BOB.name)
     return gossip

@@ -51,10 +51,16 @@ def test_totals_stay_below_the_maximum() -> None:
     assert full.add(A, -1).to_entries(A.peer) == {u64(1): u64(MAX_COUNTER - 1, 1)}
 
 
-def test_writer_encodes_only_its_own_totals() -> None:
-    both = Counter().add(A, 5).merge(Counter().add(B, -6))
-    assert both.to_entries(A.peer) == {u64(1): u64(5, 0)}
-    assert both.to_entries(B.peer) == {u64(1): u64(0, 6)}
+def test_adopted_totals_count_once() -> None:
+    own = Counter().add(B, -6)
+    adopter = Counter.from_entries(Counter().add(A, 5).merge(own).to_entries(A.peer), A.peer)
+    assert adopter.value == adopter.merge(own).value == -1
+    assert adopter.merge(own.add(B, 10)).value == 9
+
+
+def test_only_the_owning_peer_can_retire_all_its_incarnations() -> None:
+    with pytest.raises(MalformedError):
+        Counter.from_entries({b"=" + A.peer + b"<": u64(2**63, 1, 0)}, B.peer)
 
 
 def test_retired_incarnations_become_one_entry_in_any_merge_order() -> None:

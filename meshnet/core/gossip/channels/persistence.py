@@ -3,6 +3,8 @@
 The disk is treated like a neighbour: each record is the gossip delta from the persisted version of
 a fragment to the newest one. A removal is recorded as a bare head. Replaying the records in order
 restores the fragments.
+
+One write takes all changed fragments of a channel, because a compacted one relies on the others.
 """
 
 from __future__ import annotations
@@ -16,13 +18,33 @@ from meshnet.core.gossip.state.codec import (
     pack_delta,
     parse_delta,
 )
-from meshnet.core.gossip.state.fragments import Fragment, build_fragment, verify_head
+from meshnet.core.gossip.state.fragments import (
+    HEAD_BYTES,
+    Fragment,
+    build_fragment,
+    has_adoption_mark,
+    parse_head,
+    verify_head,
+)
 from meshnet.core.gossip.state.merkle import EMPTY, MerkleTree
 from meshnet.core.gossip.state.replica import FragmentId
 from meshnet.errors import AuthenticationError, StateError
 from meshnet.ids import ChannelId, PeerName
 from meshnet.ports import MAX_JOURNAL_RECORD_BYTES
+from meshnet.wire.crypto import SIGNATURE_BYTES
 from meshnet.wire.cursor import MalformedError
+
+# A fragment that changes during each of this many rounds has its last changes serialised at once.
+MAX_PREPARED_RECORDS = 4
+# Release 0.5 refuses a journal with an unsigned local fragment, and shows that channel's name.
+_GUARD = ChannelId("adopted entries: upgrade meshnet to 0.6 to open this state", "guard")
+
+
+def pack_guard_record(public_key: bytes) -> bytes:
+    """Return the record that keeps release 0.5 from opening maps that it cannot read whole."""
+    raw = public_key.ljust(HEAD_BYTES - SIGNATURE_BYTES - len(EMPTY.digest), b"\0")
+    head = parse_head(raw + EMPTY.digest + bytes(SIGNATURE_BYTES))
+    return pack_delta(_GUARD, Fragment(head, EMPTY), EMPTY, limit_bytes=None)
 
 
 class _RecordBuilder:
@@ -51,50 +73,57 @@ class ReplicaPersister:
     def __init__(self) -> None:
         self._persisted: dict[FragmentId, Fragment] = {}
         self._undo_log: dict[FragmentId, Fragment | None] = {}
-        self._builders: dict[FragmentId, _RecordBuilder] = {}
+        self._builders: dict[FragmentId, list[_RecordBuilder]] = {}
+        """Each builder starts from its predecessor's version, and the first from the disk's."""
 
     def get(self, channel: ChannelId, writer: PeerName) -> Fragment | None:
         """Return the version of a writer's state fragment that is on disk or being written."""
         return self._persisted.get((channel, writer))
 
-    def build_record(self, channel: ChannelId, fragment: Fragment) -> bytes:
-        """Return a state fragment's journal record. Later records build on it until a rollback."""
+    def build_records(self, channel: ChannelId, fragment: Fragment) -> list[bytes]:
+        """Return the records that store a version. Later records build on it until a rollback."""
         key = (channel, fragment.head.writer)
-        prepared = self.get_prepared(*key)
-        builder = self._builders.pop(key, None)
-        record = builder.record if builder is not None and prepared is fragment else None
-        known = self._persisted.get(key)
+        records = []
+        previous = known = self._persisted.get(key)
+        for builder in self._get_builders(key):
+            if builder.record is not None:
+                records.append(builder.record)
+                previous = builder.fragment
+        if previous is not fragment:
+            base = previous.tree if previous is not None else EMPTY
+            records.append(pack_delta(channel, fragment, base, limit_bytes=None))
+        del self._builders[key]
         self._undo_log.setdefault(key, known)
         self._persisted[key] = fragment
-        base = known.tree if known is not None else EMPTY
-        if record is None:
-            record = pack_delta(channel, fragment, base, limit_bytes=None)
-        if len(record) > MAX_JOURNAL_RECORD_BYTES:
-            # The delta lists the entries of both large versions, so write the new one in full.
-            record = pack_delta(channel, fragment, EMPTY, limit_bytes=None)
-        return record
+        if any(len(record) > MAX_JOURNAL_RECORD_BYTES for record in records):
+            # A delta lists the entries of two large versions, so write the new one in full.
+            return [pack_delta(channel, fragment, EMPTY, limit_bytes=None)]
+        return records
 
     def prepare(self, channel: ChannelId, fragment: Fragment, limit: int) -> int:
-        """Serialise up to ``limit`` state fragment changes for the journal; return their number.
+        """Serialise up to ``limit`` changes ahead of `build_records`; return their number.
 
-        A result below ``limit`` means that the record is ready (`get_prepared`). Serialisation
-        stays with its initial version, or a constantly changing fragment would never finish.
+        A result below ``limit`` means that the version is ready.
         """
         key = (channel, fragment.head.writer)
-        known = self._persisted.get(key)
-        base = known.tree if known is not None else EMPTY
-        builder = self._builders.get(key)
-        if builder is None or builder.base is not base:
-            builder = self._builders[key] = _RecordBuilder(channel, fragment, base)
-        return builder.step(limit) if builder.record is None else 0
+        builders, packed = self._get_builders(key), 0
+        while packed < limit:
+            if builders and builders[-1].record is None:
+                packed += builders[-1].step(limit - packed)
+                continue
+            previous = builders[-1].fragment if builders else self._persisted.get(key)
+            if previous is fragment or len(builders) == MAX_PREPARED_RECORDS:
+                break
+            base = previous.tree if previous is not None else EMPTY
+            builders.append(_RecordBuilder(channel, fragment, base))
+        return packed
 
-    def get_prepared(self, channel: ChannelId, writer: PeerName) -> Fragment | None:
-        """Return the version of a state fragment whose journal record is serialised, if any."""
-        builder = self._builders.get((channel, writer))
-        known = self._persisted.get((channel, writer))
-        base = known.tree if known is not None else EMPTY
-        ready = builder is not None and builder.record is not None and builder.base is base
-        return builder.fragment if builder is not None and ready else None
+    def _get_builders(self, key: FragmentId) -> list[_RecordBuilder]:
+        """Return a fragment's builders, except any that a failed write has left without a base."""
+        builders, known = self._builders.setdefault(key, []), self._persisted.get(key)
+        if builders and builders[0].base is not (known.tree if known is not None else EMPTY):
+            builders.clear()
+        return builders
 
     def build_removal_record(self, channel: ChannelId, writer: PeerName) -> bytes | None:
         """Return the journal record that deletes a state fragment; None if it is not persisted."""
@@ -118,6 +147,11 @@ class ReplicaPersister:
             else:
                 self._persisted[key] = fragment
         self._undo_log.clear()
+
+    @property
+    def has_adopted(self) -> bool:
+        """True if any persisted fragment has adopted entries."""
+        return any(has_adoption_mark(key[0], each) for key, each in self._persisted.items())
 
     def snapshot(self) -> list[bytes]:
         """Return one full journal record for each persisted state fragment."""
@@ -145,7 +179,7 @@ class ReplicaPersister:
             except MalformedError as error:
                 raise StateError(f"the journal contains a malformed record: {error}") from None
             key = (delta.channel, delta.head.writer)
-            if delta.base is None:
+            if delta.base is None or delta.channel == _GUARD:
                 self._persisted.pop(key, None)
                 continue
             known = self._persisted.get(key)

@@ -5,7 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator, Mapping
 
 from meshnet.core.gossip.state.codec import compute_short_id, pack_index_entry
-from meshnet.core.gossip.state.fragments import MAX_FRAGMENT_BYTES, Fragment, Head
+from meshnet.core.gossip.state.fragments import (
+    MAX_FRAGMENT_BYTES,
+    Fragment,
+    Head,
+    has_adoption_mark,
+)
 from meshnet.core.gossip.state.merkle import EMPTY, MerkleTree
 from meshnet.ids import ChannelId, PeerName, is_application_channel
 
@@ -15,6 +20,10 @@ from meshnet.ids import ChannelId, PeerName, is_application_channel
 MAX_FRAGMENTS = 32768
 MAX_TOTAL_BYTES = 128 * 1024 * 1024
 """Measured like `MerkleTree.size_bytes`. Small entries take about six times that in memory."""
+# Only removals may use this last share of the limit, because they make room.
+_RESERVED_SHARE = 1 / 64
+TIGHT_SHARE = 3 / 4
+"""Above this share of a limit, garbage is collected at once, and a trouble warns of the limit."""
 # System channels have separate limits, so that a member that fills the user channels cannot keep
 # new peers out. The record of a peer with 10,000 links fits in MAX_SYSTEM_FRAGMENT_BYTES.
 MAX_SYSTEM_FRAGMENTS = 32768
@@ -50,6 +59,8 @@ class Replica:
         system_channels: Collection[ChannelId] = (),
         is_exempt: Callable[[ChannelId, PeerName], bool] = lambda _channel, _writer: False,
     ) -> None:
+        self.adopters: set[FragmentId] = set()
+        """The fragments that have adopted entries."""
         self._is_exempt = is_exempt
         self._system_channels = system_channels
         self._channels: dict[ChannelId, dict[PeerName, Fragment]] = {}
@@ -92,6 +103,31 @@ class Replica:
     @property
     def size_bytes(self) -> int:
         return sum(usage.size_bytes for usage in self._usages)
+
+    @property
+    def reserved_bytes(self) -> int:
+        """The part of the applications' limit that no update which adds data may use."""
+        return int(MAX_TOTAL_BYTES * _RESERVED_SHARE)
+
+    @property
+    def used_share(self) -> float:
+        """The share of the applications' limits that is in use, in bytes or in fragments."""
+        usage = self._user_usage
+        return max(usage.size_bytes / MAX_TOTAL_BYTES, usage.fragments / MAX_FRAGMENTS)
+
+    def measure_channel(self, channel: ChannelId) -> int:
+        """Return the total size of a channel's fragments."""
+        return sum(fragment.head.size_bytes for fragment in self.channel(channel).values())
+
+    def may_grow(self, size_bytes: int, fragments: int) -> bool:
+        """Return True if the applications' channels have room for this net growth."""
+        usage = self._user_usage
+        has_bytes = size_bytes <= max(0, MAX_TOTAL_BYTES - usage.size_bytes)
+        return has_bytes and fragments <= max(0, MAX_FRAGMENTS - usage.fragments)
+
+    def may_hold_back(self, size_bytes: int, fragments: int) -> bool:
+        """Return True if this much may wait beside the replica: no more than it could store."""
+        return size_bytes <= MAX_TOTAL_BYTES and fragments <= MAX_FRAGMENTS
 
     def _get_usage(self, channel: ChannelId) -> _Usage:
         if channel in self._system_channels:
@@ -142,6 +178,10 @@ class Replica:
         before = self._channels.setdefault(channel, {}).get(writer)
         self._channels[channel][writer] = fragment
         self._unindexed[channel, writer] = fragment.head
+        if has_adoption_mark(channel, fragment):
+            self.adopters.add((channel, writer))
+        else:
+            self.adopters.discard((channel, writer))
         usage = self._get_usage(channel)
         usage.size_bytes += fragment.tree.size_bytes
         if before is None:
@@ -160,6 +200,7 @@ class Replica:
             usage = self._get_usage(channel)
             usage.fragments -= 1
             usage.size_bytes -= fragment.tree.size_bytes
+            self.adopters.discard((channel, writer))
             self._unindexed.pop((channel, writer), None)
             self._by_short_id.pop(self._short_ids.pop((channel, writer)), None)
             entry, _ = pack_index_entry(channel, fragment.head)

@@ -5,13 +5,13 @@ from unittest.mock import Mock
 
 import pytest
 
+from meshnet.core.engine.components import Components
 from meshnet.core.engine.departures import (
     MIN_QUORUM_TIMEOUT_S,
     DepartureTracker,
     compute_expiry,
     find_superseded,
     has_left,
-    is_ephemeral,
 )
 from meshnet.core.membership.leases import Leases
 from meshnet.core.roster.decisions import build_ephemeral_mark, build_release
@@ -35,6 +35,8 @@ class Records(dict):
 
 class Observer:
     """One host's view of a mesh of Alice, Bob and `WEB`, which is locked if it has a roster."""
+
+    is_ephemeral = Components.is_ephemeral
 
     def __init__(self, roster=(), capabilities=0, name=ALICE.name):
         self.name, self.now, self.alive, self.records = name, 0, set(), Records()
@@ -80,7 +82,7 @@ class Observer:
 )
 def test_only_an_unreachable_ephemeral_host_is_released(roster, capabilities, actions):
     host = Observer(roster, capabilities)
-    assert is_ephemeral(host, WEB) == bool(actions)
+    assert host.is_ephemeral(WEB) == bool(actions)
     assert not host.run()
     host.alive.remove(WEB)
     assert not host.run(LEASE_S)

@@ -9,7 +9,7 @@ import pytest
 
 from meshnet.core.gossip.channels import manager as channels_module
 from meshnet.core.gossip.channels import open_channel
-from meshnet.core.gossip.channels.open_channel import OpenChannel
+from meshnet.core.gossip.channels.open_channel import REFOLD_INTERVAL_S, OpenChannel
 from meshnet.core.gossip.state.merkle import MerkleTree
 from meshnet.crdt import Counter, Lattice, LwwMap, LwwRegister, Origin, OrMap, OrSet
 from meshnet.errors import StateError
@@ -63,8 +63,9 @@ def build_reader(
 def measure_max_lines_per_call(member: Member, opened: OpenChannel[Any]) -> int:
     """Run `work` to completion and return the most lines that one call executed."""
     peak = 0
-    while (at := member.channels.next_work_at(LATER)) is not None and at <= LATER:
-        peak = max(peak, count_lines(member.channels.work, LATER))
+    for now in LATER, LATER + REFOLD_INTERVAL_S:  # A retraction awaits the second recomputation.
+        while (at := member.channels.next_work_at(now)) is not None and at <= now:
+            peak = max(peak, count_lines(member.channels.work, now))
     return peak
 
 
@@ -271,6 +272,7 @@ def test_replaced_value_is_not_modified_afterwards() -> None:
     member.catch_up()
     old_value = opened.value
     member.receive_fragment(opened.id, build_signed_fragment(BOB, opened.id, trees[1], 2))
+    member.catch_up()  # The first recomputation only finds the retraction.
     while opened.value is old_value:
         member.channels.work(LATER)
         member.process_events()

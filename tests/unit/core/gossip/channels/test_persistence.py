@@ -38,7 +38,7 @@ def test_replaying_records_restores_the_newest_versions() -> None:
         change = (b"key %d" % rng.randrange(9), rng.choice((None, rng.randbytes(9))))
         tree = (known.tree if known is not None else EMPTY).updated([change])
         newest[channel, who.name] = build_signed_fragment(who, channel, tree, sequence)
-        records.append(persister.build_record(channel, newest[channel, who.name]))
+        records += persister.build_records(channel, newest[channel, who.name])
         persister.commit()
     for found in (loaded(records), loaded(persister.snapshot())):
         assert len(found) == len(newest) == 4
@@ -49,9 +49,9 @@ def test_replaying_records_restores_the_newest_versions() -> None:
 def test_record_size_is_proportional_to_the_change() -> None:
     persister = ReplicaPersister()
     tree = MerkleTree.from_entries((b"key %d" % number, bytes(20)) for number in range(5000))
-    whole = persister.build_record(ONE, build_signed_fragment(ALICE, ONE, tree))
+    [whole] = persister.build_records(ONE, build_signed_fragment(ALICE, ONE, tree))
     changed = build_signed_fragment(ALICE, ONE, tree.updated([(b"key 7", b"new")]), 2)
-    assert len(persister.build_record(ONE, changed)) < 400 < len(whole)
+    assert len(persister.build_records(ONE, changed)[0]) < 400 < len(whole)
 
 
 def test_record_after_failed_write_builds_on_the_persisted_version() -> None:
@@ -59,15 +59,15 @@ def test_record_after_failed_write_builds_on_the_persisted_version() -> None:
     first, second, third = (
         build_signed_fragment(ALICE, ONE, {b"n": b"%d" % number}, number) for number in (1, 2, 3)
     )
-    records = [persister.build_record(ONE, first)]
+    records = persister.build_records(ONE, first)
     persister.commit()
-    persister.build_record(ONE, second)
-    persister.build_record(ONE, third)
-    persister.build_record(TWO, build_signed_fragment(ALICE, TWO, {}, 4))
+    persister.build_records(ONE, second)
+    persister.build_records(ONE, third)
+    persister.build_records(TWO, build_signed_fragment(ALICE, TWO, {}, 4))
     persister.undo()
     assert persister.get(TWO, ALICE.name) is None
     assert persister.get(ONE, ALICE.name) is first
-    records.append(persister.build_record(ONE, third))
+    records += persister.build_records(ONE, third)
     [(_, found)] = loaded(records)
     assert same(found, third)
 
@@ -89,33 +89,33 @@ def test_replacing_a_large_fragment_fits_in_one_journal_record(
             (number.to_bytes(8, "big") + filler, b"") for number in range(count)
         )
         fragment = build_signed_fragment(BOB, ONE, tree, sequence)
-        records.append(persister.build_record(ONE, fragment))
+        records += persister.build_records(ONE, fragment)
     assert max(map(len, records)) <= scale_bytes
     [(_, found)] = loaded(records)
     assert found.head == fragment.head
 
 
 def test_remote_fragments_of_another_network_are_skipped() -> None:
-    records = [
-        ReplicaPersister().build_record(ONE, build_signed_fragment(ALICE, ONE, {b"key": b""}))
-    ]
+    records = ReplicaPersister().build_records(
+        ONE, build_signed_fragment(ALICE, ONE, {b"key": b""})
+    )
     persister = ReplicaPersister()
     assert list(persister.load(records, network_id("another"), BOB.name)) == []
     assert persister.snapshot() == []
 
 
 def test_local_fragment_of_another_network_is_an_error() -> None:
-    records = [
-        ReplicaPersister().build_record(ONE, build_signed_fragment(ALICE, ONE, {b"key": b""}))
-    ]
+    records = ReplicaPersister().build_records(
+        ONE, build_signed_fragment(ALICE, ONE, {b"key": b""})
+    )
     with pytest.raises(StateError, match=r"'one'.*--state-dir"):
         list(ReplicaPersister().load(records, network_id("another"), ALICE.name))
 
 
 def test_invalid_records_raise_a_one_line_error() -> None:
     persister = ReplicaPersister()
-    persister.build_record(ONE, build_signed_fragment(ALICE, ONE, {b"key": b"1"}))
-    later = persister.build_record(
+    persister.build_records(ONE, build_signed_fragment(ALICE, ONE, {b"key": b"1"}))
+    [later] = persister.build_records(
         ONE, build_signed_fragment(ALICE, ONE, {b"key": b"1", b"more": b""}, 2)
     )
     for records, line in (
@@ -133,45 +133,39 @@ def test_record_can_be_built_incrementally() -> None:
     persister = ReplicaPersister()
     steps = 1
     while persister.prepare(ONE, fragment, 100) == 100:
-        assert persister.get_prepared(ONE, ALICE.name) is None
         steps += 1
     assert steps == 11
-    assert persister.get_prepared(ONE, ALICE.name) is fragment
-    assert persister.build_record(ONE, fragment) == ReplicaPersister().build_record(ONE, fragment)
-    assert persister.get_prepared(ONE, ALICE.name) is None, "a prepared record is used only once"
+    assert persister.build_records(ONE, fragment) == ReplicaPersister().build_records(ONE, fragment)
+    assert persister.build_records(ONE, fragment) == []
 
 
-def test_incremental_record_sticks_to_its_initial_version() -> None:
-    tree = MerkleTree.from_entries((b"key %d" % number, bytes(20)) for number in range(1000))
-    first = build_signed_fragment(ALICE, ONE, tree)
-    later = build_signed_fragment(ALICE, ONE, tree.updated([(b"key 7", b"new")]), 2)
-    persister = ReplicaPersister()
-    persister.prepare(ONE, first, 100)
-    while persister.prepare(ONE, later, 100) == 100:
-        pass
-    assert persister.get_prepared(ONE, ALICE.name) is first
-    records = [persister.build_record(ONE, first), persister.build_record(ONE, later)]
-    assert [len(record) > 1000 for record in records] == [True, False]
-    [(_, found)] = loaded(records)
-    assert same(found, later)
+def test_fragment_that_keeps_changing_is_serialised_in_a_bounded_number_of_steps() -> None:
+    persister, steps = ReplicaPersister(), 0
+    while True:
+        steps += 1
+        entries = {b"key %d" % number: b"%d" % steps for number in range(250)}
+        fragment = build_signed_fragment(ALICE, ONE, entries, steps)
+        if persister.prepare(ONE, fragment, 100) < 100:
+            break
+        assert steps < 20
+    [(_, found)] = loaded(persister.build_records(ONE, fragment))
+    assert same(found, fragment)
 
 
 def test_prepared_record_is_rebuilt_when_its_base_is_rolled_back() -> None:
     first, second = (build_signed_fragment(ALICE, ONE, {b"n": b"%d" % n}, n) for n in (1, 2))
     persister = ReplicaPersister()
-    persister.build_record(ONE, first)
+    persister.build_records(ONE, first)
     persister.prepare(ONE, second, 100)
-    assert persister.get_prepared(ONE, ALICE.name) is second
     persister.undo()
-    assert persister.get_prepared(ONE, ALICE.name) is None
-    [(_, found)] = loaded([persister.build_record(ONE, second)])
+    [(_, found)] = loaded(persister.build_records(ONE, second))
     assert same(found, second)
 
 
 def test_removal_deletes_the_fragment_unless_the_write_fails() -> None:
     persister = ReplicaPersister()
     fragment = build_signed_fragment(ALICE, ONE, {b"n": b"1"}, 1)
-    records = [persister.build_record(ONE, fragment)]
+    records = persister.build_records(ONE, fragment)
     persister.commit()
     assert persister.build_removal_record(TWO, ALICE.name) is None
     assert persister.build_removal_record(ONE, ALICE.name) is not None
@@ -185,6 +179,6 @@ def test_removal_deletes_the_fragment_unless_the_write_fails() -> None:
     assert persister.snapshot() == []
     # The fragment can be written again.
     rewritten = build_signed_fragment(ALICE, ONE, {b"n": b"2"}, 2)
-    records.append(persister.build_record(ONE, rewritten))
+    records += persister.build_records(ONE, rewritten)
     [(_, found)] = loaded(records)
     assert same(found, rewritten)

@@ -767,7 +767,8 @@ def test_newer_local_fragment_is_reported_and_not_stored() -> None:
     net.run()
     stored = net.get_fragment(A, B)
     assert stored is not None
-    assert (stored.head.sequence, dict(stored.tree)) == (901, {b"key": b"again"})
+    assert stored.head.sequence > elsewhere.head.sequence
+    assert dict(stored.tree) == {b"key": b"again"}
 
 
 def test_first_write_supersedes_fragment_of_an_earlier_incarnation() -> None:
@@ -780,7 +781,7 @@ def test_first_write_supersedes_fragment_of_an_earlier_incarnation() -> None:
     net.converge()
     stored = net.get_fragment(A, B)
     assert stored is not None
-    assert stored.head.sequence == 901
+    assert stored.head.sequence > elsewhere.head.sequence
 
 
 def test_older_local_fragment_is_ignored() -> None:
