@@ -1,13 +1,16 @@
 """A peer of 0.5 never sees a map without its adopted keys, and a node of 0.5 is never refused."""
 
 import asyncio
+import shutil
 import sys
+from pathlib import Path
 
 import pytest
 from loopback.test_map_promise import adopt, list_troubles, put_all
 from loopback.test_shared_map import mesh
 
 from meshnet import FileState
+from meshnet.crdt import Counter, OrSet
 from meshnet.ids import ChannelId
 from support import node_process
 from support.configured_node import ConfiguredNode
@@ -17,6 +20,8 @@ from support.polling import until
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 MAP = ChannelId("m", "or-map")
+STORED = Path(__file__).parent / "state_with_adoptions"
+"""What fc23d498 wrote for an admin that adopted a job's writes, and sealed an evicted host's."""
 READER = """
 import asyncio, contextlib, sys
 from meshnet import FileState, Mesh, MeshConfig
@@ -52,6 +57,20 @@ def is_held_by_neighbour(replica):
     holders = gossip.confirm({}, gossip.get_other_sequences([MAP]))
     replica._drain()
     return bool(holders)
+
+
+def test_stored_adoptions_and_seals_stay_readable(tmp_path):
+    directory = shutil.copytree(STORED, tmp_path / "state")
+    (directory / "identity").chmod(0o600)  # git does not preserve the original mode.
+
+    async def run():
+        with FileState(directory) as state:
+            async with mesh(state=state, nickname="admin") as admin:
+                assert await admin.map("m") == {"kept": b"1", "big": b"2", "sealed": b"3"}
+                assert admin.channel("c", Counter).value.value == 6
+                assert admin.channel("s", OrSet).value == {"job", "admin"}
+
+    asyncio.run(run())
 
 
 def test_nothing_is_adopted_while_a_program_of_0_5_is_known():
