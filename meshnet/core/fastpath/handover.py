@@ -55,4 +55,4 @@ def _decode_tunnel(encoded: Mapping[str, Any]) -> HeldTunnel:
         inbound, outbound = (EspKey(spi, b"") for spi in encoded["spis"])
         seal = Seal(inbound, outbound, at.port)
     macs = tuple(map(bytes.fromhex, encoded["macs"]))
-    return HeldTunnel(PeerName.parse(encoded["peer"]), at, macs, seal, encoded.get("source", ""))
+    return HeldTunnel(PeerName.parse(encoded["peer"]), at, macs, seal, encoded["source"])

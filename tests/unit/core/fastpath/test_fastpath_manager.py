@@ -660,5 +660,3 @@ def test_new_source_address_repeats_the_flows_and_survives_a_takeover() -> None:
 
     encoded = FastPathHandover("odp", table.reduce_to_held()).to_json()
     assert FlowTable().adopt(FastPathHandover.from_json(encoded).tunnels).sources == diff.sources
-    del encoded["tunnels"][0]["source"]  # Release 0.3 sends none.
-    assert not FlowTable().adopt(FastPathHandover.from_json(encoded).tunnels).sources
