@@ -52,10 +52,6 @@ cli.add_command(check_config)
 cli.add_command(check_host)
 cli.add_command(export)
 cli.add_command(apply)
-# The compatibility promise covers custom features that have a command with one of these names.
-_REPLACEABLE = [
-    cli.commands[name] for name in ("apply", "completion", "export", "help", "node", "version")
-]
 
 
 def _add_commands(features: Iterable[Feature]) -> None:
@@ -70,7 +66,7 @@ def _add_commands(features: Iterable[Feature]) -> None:
             reason = reason_of(error)
             raise ConfigError(f"feature {feature.name}: cannot load commands: {reason}") from error
         for command in commands:
-            if cli.commands.get(command.name or "") not in (None, *_REPLACEABLE):
+            if command.name in cli.commands:
                 name = feature.name
                 raise ConfigError(f"feature {name}: command {command.name!r} already exists")
             cli.add_command(command)

@@ -16,7 +16,7 @@ from meshnet.linux.fastpath.tunnels import FlowChange
 from meshnet.linux.firewall import nftables
 from meshnet.linux.firewall.incremental.writer import GenerationDetector, ModelWriter
 from meshnet.linux.firewall.nftables import ElementChange, TableId
-from meshnet.linux.firewall.tables import Table, format_fields, format_list
+from meshnet.linux.firewall.tables import Table
 from meshnet.ports import FlowDiff
 
 _REMOVED = "the fast path's nftables rules are unreadable, or another process removed them"
@@ -74,9 +74,7 @@ class IngressFilter:
         self._writer = ModelWriter(generations=self._generations)
         table = Table(self._table, rules.format(vni=vni, word=vni << 8, port=port))
         if is_adopted:
-            # A predecessor may have declared these sets in the way that crashes an older nft.
-            hosts = {f"hosts{v}": f"ipv{v}_addr" for v in (4, 6) if f"hosts{v}" in rules}
-            _rewrite_rules(table, hosts)
+            _rewrite_rules(table)
             self._writer.record_written(table)
         else:
             self._writer.write_tables([table])
@@ -130,21 +128,13 @@ def remove_rules(peer: PeerName) -> None:
     nftables.remove_table(_get_table_id(peer))
 
 
-def _rewrite_rules(table: Table, redeclared: Mapping[str, str]) -> None:
+def _rewrite_rules(table: Table) -> None:
     """Atomically replace the rules of an existing table, whose sets keep their elements.
 
-    The kernel ignores a second declaration of a set, so the ``redeclared`` ones, each with the type
-    of its keys, are replaced. Raises MeshError or OSError if the table or a set is missing or
-    differs.
+    Raises MeshError if the table is missing.
     """
     name = " ".join(table.id)
-    lines = [f"flush table {name}", *(f"delete set {name} {each}" for each in redeclared)]
-    lines.append(f"table {name} {{\n{table.chains}\n}}")
-    for set_name, type_ in redeclared.items():
-        keys = nftables.read_elements(table.id, set_name)
-        if elements := [format_fields([type_], key) for key in keys]:
-            lines.append(f"add element {name} {set_name} {format_list(elements)}")
-    nftables.load("\n".join(lines) + "\n")
+    nftables.load(f"flush table {name}\ntable {name} {{\n{table.chains}\n}}\n")
 
 
 def _get_table_id(peer: PeerName) -> TableId:

@@ -44,7 +44,7 @@ def remove_vxlan_tunnels(
 
 def list_leak_filter_tables(peer: PeerName) -> list[nftables.TableId]:
     """Return the tables that a node's leak filter uses."""
-    # After a rollback, an earlier release replaces and removes only the tables of this name.
+    # After a rollback, release 0.5 replaces and removes only the tables of this name.
     name = f"{nftables.get_table_name(peer)}-icmp"
     return [nftables.TableId(family, name) for family in ("ip", "ip6")]
 
