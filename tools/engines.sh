@@ -3,8 +3,8 @@
 #   test    Open vSwitch, promtool, systemd-analyze
 #   system  also systemd-resolved, dockerd, podman, the CNI plugins, busybox, Compose, ufw and firewalld
 #   deep    also User-Mode Linux, keepalived, Avahi, the Kubernetes test clusters and actionlint (tools/kubernetes.sh),
-#           Debian's kernel, nft and newest Docker (tools/vm.sh), and conda-forge's Compose
-#   bench   also HAProxy, wrk, nginx, redis, PostgreSQL, and the tunnels that benchmarks/compare.py compares
+#           Debian's nft and newest Docker (tools/vm.sh), and conda-forge's Compose
+#   bench   also Debian 12's kernel, HAProxy, wrk, nginx, redis, PostgreSQL, and the tunnels that benchmarks/compare.py compares
 # tests/support/engines.py finds them there. Nothing is installed, so the host's services are not affected. A program that
 # the host already has is not unpacked.
 
@@ -139,11 +139,12 @@ if is_root; then
   done
   { tools/vm.sh docker-forky && get_current_compose; } ||
     say "could not prepare the current Docker and Compose; their tests are skipped" >&2 &
-  tools/vm.sh kernel-bookworm nft-{bookworm,trixie} || say "could not prepare Debian's kernel and nft; their tests are skipped" >&2
+  tools/vm.sh nft-{bookworm,trixie} || say "could not prepare Debian's nft; its tests are skipped" >&2
   wait
 fi
 [ "$1" != deep ] || exit 0
 
+! is_root || tools/vm.sh kernel-bookworm || say "could not prepare Debian's kernel; its benchmarks are skipped" >&2
 get haproxy haproxy
 get wrk wrk
 get nginx nginx

@@ -32,6 +32,12 @@ def test_the_new_peer_stays_locked_and_owns_no_addresses(tmp_path, keeps_workloa
     assert not directory.exists()
 
 
+def test_a_locked_state_has_a_journal_of_format_2(tmp_path):
+    with FileState(tmp_path) as state:
+        state.keep_owner(bytes(32))
+    assert (tmp_path / "journal").read_bytes()[8:12] == (2).to_bytes(4)
+
+
 def test_a_full_disk_leaves_the_state_in_place_instead_of_setting_a_part_aside(tmp_path):
     with FileState(tmp_path):
         pass
