@@ -73,7 +73,9 @@ jobs:
           docker buildx imagetools create --tag "$IMAGE" "$IMAGE-amd64" "$IMAGE-arm64"
         env:
           GH_TOKEN: ${{ github.token }}
-      - run: gh release create "$GITHUB_REF_NAME" --verify-tag --generate-notes dist/*
+      - run: |
+          changelog="$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/blob/$GITHUB_REF_NAME/CHANGELOG.md"
+          gh release create "$GITHUB_REF_NAME" --verify-tag --notes "The [changelog]($changelog) has the changes and their upgrade steps." dist/*
         env:
           GH_TOKEN: ${{ github.token }}
 
