@@ -141,3 +141,49 @@ def test_versions_of_a_lost_neighbour_are_dropped_after_the_next_walk():
     network.unlink(sender, victim)
     network.run()
     assert not network.nodes[victim].parked.fragments
+
+
+def test_relayed_removal_follows_the_version_that_its_snapshot_has_stored():
+    network = GossipNetwork(4)
+    old, adopter, relay, reader = network.nodes
+    network.publish(old, build_tree(5))
+    network.publish(adopter, build_tree(1))
+    for peer in adopter, relay, reader:
+        pass_on(network, old, peer)
+    for pair in (adopter, relay), (adopter, reader), (relay, reader):
+        network.link(*pair)
+    network.run()
+    known = pack_announcement(ONE, network.get_fragment(reader, adopter).head)
+    network.nodes[relay].receive(reader, MessageType.DELTA, known, network.now)
+    network.nodes[adopter].set_writable(reader, False)
+    network.nodes[adopter].start_epoch(ONE)
+    network.publish(adopter, build_tree(5))
+    network.nodes[adopter].remove(ONE, old, network.now)
+    while network.step() or network.advance_time():
+        has_copy = len(network.get_fragment(reader, adopter).tree) == 5
+        assert has_copy or network.get_fragment(reader, old)
+    assert not network.get_fragment(reader, old)
+
+
+def test_older_head_does_not_release_a_deferred_removal(network):
+    """A walk reads a pinned index, whose heads may precede those that were pushed since."""
+    old, adopter, reader = network.old, network.source, network.reader
+    network.link(adopter, reader)
+    network.run()
+    network.nodes[adopter].start_epoch(ONE)
+    network.publish(adopter, build_tree(1))
+    earlier = network.get_fragment(adopter, adopter)
+    network.collect(adopter)
+    network.nodes[adopter].start_epoch(ONE)
+    network.publish(adopter, build_tree(5))
+    network.nodes[adopter].remove(ONE, old, network.now)
+    network.collect(adopter)
+    while network.deliver(adopter, reader):
+        pass
+    announcement = pack_announcement(ONE, earlier.head)
+    network.nodes[reader].receive(adopter, MessageType.DELTA, announcement, network.now)
+    network.nodes[reader].publish(ONE, earlier)  # The walk's snapshot is complete.
+    network.collect(reader)
+    assert network.get_fragment(reader, old)
+    network.run()
+    assert not network.get_fragment(reader, old)
