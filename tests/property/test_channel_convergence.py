@@ -20,7 +20,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from meshnet.core.engine.engine import Engine
-from meshnet.core.gossip.channels import manager
+from meshnet.core.gossip.channels import manager, open_channel
 from meshnet.core.gossip.channels.manager import OpenChannel
 from meshnet.crdt import Counter, Lattice, LwwMap, LwwRegister, OrMap, OrSet, incarnations
 from meshnet.errors import StateError
@@ -203,10 +203,14 @@ def test_all_peers_converge_to_equal_values(peers: int, seed: int, eager: bool) 
             0 if eager else incarnations.RETAINED_INCARNATIONS,
         ),
         patch.object(
-            manager, "COMPACTION_GROWTH_FACTOR", 0 if eager else manager.COMPACTION_GROWTH_FACTOR
+            open_channel,
+            "COMPACTION_GROWTH_FACTOR",
+            0 if eager else open_channel.COMPACTION_GROWTH_FACTOR,
         ),
         patch.object(
-            manager, "COMPACTION_MIN_ENTRIES", 0 if eager else manager.COMPACTION_MIN_ENTRIES
+            open_channel,
+            "COMPACTION_MIN_ENTRIES",
+            0 if eager else open_channel.COMPACTION_MIN_ENTRIES,
         ),
         patch.object(manager, "OPEN_ENTRIES", 1 if eager else manager.OPEN_ENTRIES),
         patch.object(manager, "BATCH_ENTRIES", 1 if eager else manager.BATCH_ENTRIES),

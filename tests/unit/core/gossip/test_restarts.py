@@ -69,7 +69,7 @@ def test_thousand_restarts_do_not_leak_state() -> None:
                         stable._context.superseded,
                         stable._context.fetches._active,
                         stable._neighbours,
-                        stable._fetcher.rejected,
+                        stable._context.rejected,
                         stable._signer._included_sequence,
                     )
                 )
