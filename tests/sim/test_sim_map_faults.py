@@ -145,6 +145,30 @@ def test_restored_backup_that_writes_through_a_newcomer_causes_no_removal(
         assert list_removed_keys(host) == []
 
 
+def test_lost_version_confirms_no_write_of_a_restored_backup():
+    cluster = Cluster(delay_s=0.005)
+    restored, other = connect_all(cluster.add_many(2))
+    put_all(restored, "a", b"")
+    restore = back_up(restored)
+    put_all(restored, "b", b"")
+    restore()
+    cluster.run_for(255)  # The next start has lower sequences than the lost one.
+    cluster.cut(restored, other)
+    restored.start()
+    put_all(restored, "c", b"")
+    gossip = restored.engine.gossip
+    sequences = gossip.get_own_sequences()
+    cluster.mend()
+
+    def is_confirmed():
+        confirming = gossip.confirm(sequences)
+        restored.drain()
+        return bool(confirming)
+
+    cluster.run_until(is_confirmed, within_s=60, every_s=0.002)
+    assert open_map(other).value.keys() == set("abc")
+
+
 def test_restored_backup_stores_its_lost_writes_without_opening_the_map():
     cluster = Cluster(delay_s=0.005)
     restored, other = connect_all(cluster.add_many(2))
