@@ -144,7 +144,7 @@ build_one_deb() {
 
   cp -r "$work/share/." "$root/usr/share"
   gzip -9n "$root"/usr/share/man/man1/*
-  cp -r "$templates/copyright" "$src"/{README.md,docs} "$docs"
+  cp -r "$templates/copyright" "$src"/{README.md,CHANGELOG.md,docs} "$docs"
   install -D -m 644 "$templates/lintian-overrides" "$root/usr/share/lintian/overrides/meshnet"
   local maintainer=${MAINTAINER:-$(git log -1 --format='%cn <%ce>')}
   printf 'meshnet (%s) stable; urgency=medium\n\n  * Build meshnet %s from commit %s.\n\n -- %s  %s\n' "$deb_version" \

@@ -22,7 +22,7 @@ _BUILD_INPUTS = (
     "tools",
     "LICENSE",
     "Makefile",
-    "README.md",
+    ":(glob)*.md",
     "pyproject.toml",
 )
 _IDENTITY = ("-c", "user.name=Release Manager", "-c", "user.email=release@meshnet.example")
