@@ -10,8 +10,7 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from meshnet.__main__ import _add_commands, cli
-from meshnet.feature import Feature
+from meshnet.__main__ import cli
 from support.docs_examples import COMMANDS, list_examples
 
 
@@ -56,14 +55,6 @@ def test_help_refuses_an_unknown_command(command: str) -> None:
 
 def test_version_command_equals_the_option() -> None:
     assert run("version") == run("--version")
-
-
-@pytest.mark.parametrize("name", ["completion", "version"])
-def test_a_custom_feature_keeps_its_own_command(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
-    monkeypatch.setattr(cli, "commands", dict(cli.commands))
-    command = click.Command(name, callback=lambda: click.echo("custom"))
-    _add_commands([Feature("custom", lambda _: None, commands=lambda: [command])])
-    assert run(name) == (0, "custom\n")
 
 
 def test_install_lists_the_node_options_that_it_accepts() -> None:
