@@ -164,7 +164,9 @@ class EventLog:
             "reason": event.reason,
             "by": by,
         }
-        if event.outbound:
+        if event.code is CloseCode.SHUTDOWN:
+            self._log_rate_limited("link refused", fields)
+        elif event.outbound:
             _log.warning("link refused", extra=fields)
         else:
             self._warn_rate_limited("link refused", fields)
