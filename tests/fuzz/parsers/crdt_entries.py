@@ -15,6 +15,7 @@ from meshnet.crdt.dots import Origin
 from meshnet.crdt.lww import LwwMap, LwwRegister
 from meshnet.crdt.orset import OrMap, OrSet
 from meshnet.crdt.record_map import RecordMap
+from meshnet.ids import ADOPTING_TYPES
 from meshnet.wire.cursor import MalformedError
 from support.samples import ALICE, BOB
 
@@ -131,6 +132,15 @@ def seeds() -> Iterator[bytes]:
         yield start + _packed(dict.fromkeys(entries, bytes(7) + b"\1" + bytes(17 * 1024)))
         yield start + _packed(dict.fromkeys(entries, bytes(7) + b"\1\2"))
         yield start + _packed({b"": b"", b"?": b""})
+        if state.name in ADOPTING_TYPES:
+            adopted = state.to_entries(BOB.name)
+            yield start + _packed(adopted, _FROM_BOB) + _packed(entries) + _packed(adopted)
+            yield start + b"".join(bytes((_DELETED | _FROM_BOB,)) + pack_sized(k) for k in adopted)
+    # Another writer may retire only the lower half of the incarnations.
+    for last in 7, 2**63:
+        totals = {b"=" + ALICE.name + b"<": last.to_bytes(8) + bytes(7) + b"\1" + bytes(8)}
+        yield b"\0" + _packed(totals, _FROM_BOB)
+        yield b"\3" + _packed({b"/" + ALICE.name + bytes(8): last.to_bytes(8)}, _FROM_BOB)
     # Retired incarnations, merged both before and after their writes.
     retired = {b"<": (7).to_bytes(8, "big") + bytes(7) + b"\1" + bytes(8)}
     counted = Counter().add(origin, -3).to_entries(ALICE.name)

@@ -47,6 +47,7 @@ def check(data: bytes) -> None:
     _receive(data)
     _receive_without_disk(data)
     _receive_from_outsider(data)
+    _receive_before_copy(data)
 
 
 def _alice(*, has_members: bool = True) -> Gossip:
@@ -95,6 +96,18 @@ def _receive_from_outsider(data: bytes) -> None:
     """Check that a removal has no effect if its signer is not a member of a locked mesh."""
     gossip = _alice(has_members=False)
     gossip.publish(_CHANNEL, _fragment(CAROL, 2))
+    with contextlib.suppress(MalformedError):
+        gossip.receive(BOB.name, MessageType.REMOVAL, data, 0.0)
+    assert gossip.replica.get(_CHANNEL, CAROL.name) is not None
+
+
+def _receive_before_copy(data: bytes) -> None:
+    """Check that a removal waits for the fragment that its sender has announced before it."""
+    gossip = _alice()
+    gossip.publish(_CHANNEL, _fragment(CAROL, 2))
+    tree = MerkleTree.from_entries([(b"key", b"value")])
+    head = sign_fragment(BOB, NETWORK_ID, _CHANNEL, tree, incarnation=1, sequence=4).head
+    gossip.receive(BOB.name, MessageType.DELTA, pack_announcement(_CHANNEL, head), 0.0)
     with contextlib.suppress(MalformedError):
         gossip.receive(BOB.name, MessageType.REMOVAL, data, 0.0)
     assert gossip.replica.get(_CHANNEL, CAROL.name) is not None
