@@ -53,10 +53,11 @@ def test_flood_of_refused_links_does_not_suppress_other_warnings(
 
 
 @pytest.mark.parametrize("by_peer", [False, True])
-def test_our_own_shutdown_during_a_handshake_is_no_warning(by_peer, caplog):
+def test_a_shutdown_during_a_handshake_is_no_warning(by_peer, caplog):
+    caplog.set_level(logging.INFO)
     event = LinkRefused(Endpoint("192.0.2.9", 5), True, "shutdown", CloseCode.SHUTDOWN, by_peer)
     EventLog(lambda: 0.0).write(event)
-    assert len(caplog.records) == by_peer
+    assert [record.levelname for record in caplog.records] == ["INFO"] * by_peer
 
 
 def test_refused_outbound_links_are_always_logged(caplog: pytest.LogCaptureFixture) -> None:
