@@ -40,6 +40,8 @@ async def run_job(via, write, **settings):
         await write(job)
         name = job.name
     await until(lambda: not via._engine.membership.is_alive(name))
+    # The next job goes by the published record, which a busy peer updates later.
+    await until(lambda: name not in via._engine.parts.records[via.name].links)
     return name
 
 

@@ -170,7 +170,7 @@ async def exchange_frames() -> BeforeAfter:
         before = await scrape_samples(nodes[0])
         ports[0].send(FRAME)
         await ports[1].receive()
-        ports[1].send(FRAME)
+        ports[1].send(FRAME[:11] + b"\x99" + FRAME[12:])  # The first peer owns FRAME's source.
         await ports[0].receive()
         after = await scrape_samples(nodes[0])
         for direction in ("sent", "received"):
