@@ -26,6 +26,7 @@ from meshnet.features.ipam.reclaim import OwnerReport
 from meshnet.features.ipam.service import IpamService
 from meshnet.features.policy.native.reports import (
     ChangeReport,
+    CutReport,
     EndReport,
     FlowReport,
     HostReport,
@@ -62,6 +63,7 @@ __all__ = [
     "Answer",
     "Backend",
     "ChangeReport",
+    "CutReport",
     "Definition",
     "EndReport",
     "EndpointTable",

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Protocol
 from meshnet.aio.json_codec import load_message, pack_message, read_message
 from meshnet.aio.record_store import RecordStore
 from meshnet.aio.rpc import Question
-from meshnet.aio.tasks import iter_cooperatively
+from meshnet.aio.tasks import iter_cooperatively, preload_module
 from meshnet.containers.selectors import MAX_PORT, PROTOCOLS
 from meshnet.errors import DeliveryError, StateError
 from meshnet.feature import Node
@@ -77,6 +77,11 @@ async def respond(
             response = rpc.BackendsResponse(())
         case "confirm":
             response = await _confirm(mesh, service, read_message(rpc.ConfirmRequest, fields))
+        case "connections":
+            await preload_module("meshnet.features.policy.open_connections")
+            from meshnet.features.policy.open_connections import list_connections
+
+            response = await list_connections(mesh)
         case "judge":
             response = await _judge(service, read_message(rpc.JudgeRequest, fields))
         case "refusals":

@@ -36,6 +36,21 @@ class Member(NamedTuple):
     addresses: tuple[Address, ...]
 
 
+class End(NamedTuple):
+    """One end of a connection. ``workload`` is an id as from `Directory.find_subjects`.
+
+    An end outside the mesh has only an ``address``. A host's address outside the overlay belongs to
+    that host, but no rule's selector matches it, so it is not ``is_selectable``.
+    """
+
+    address: Address
+    name: str = ""
+    peer: PeerName | None = None
+    workload: int | None = None
+    is_host: bool = False
+    is_selectable: bool = True
+
+
 def summarise_names(names: Collection[str]) -> MatchReport:
     """Return the number of ``names``, and the first few in alphabetical order."""
     return {"count": len(names), "examples": heapq.nsmallest(_MAX_EXAMPLES, names)}
@@ -50,6 +65,9 @@ class Directory:
         self._nicknames: dict[PeerName | None, str] = {}
         self._index: defaultdict[tuple[str, str], set[int]] = defaultdict(set)
         self._unlisted: defaultdict[str, set[int]] = defaultdict(set)
+        self._owners: dict[tuple[PeerName | None, bytes], int] = {}
+        """The member of each address by its host, and of each overlay address under None too."""
+        self._hosts: dict[PeerName | None, int] = {}
 
     def add(self, peer: PeerName, nickname: str, entry: Entry) -> None:
         """Index an endpoint record of the host ``peer``."""
@@ -67,14 +85,35 @@ class Directory:
         for key, values in attributes.items():
             for value in values:
                 self._index[key, value].add(len(self._members))
-        self._members.append(Member(name, peer, entry.addresses))
+        self._owners |= {(peer, each.packed): len(self._members) for each in entry.local_addresses}
+        self._add_member(Member(name, peer, entry.addresses), is_host=entry.kind == "host")
 
     def add_unlisted_host(
         self, peer: PeerName, nickname: str, addresses: tuple[Address, ...]
     ) -> None:
         """Add a host that publishes no record. It has a name, but no selector matches it."""
         self._unlisted[nickname.lower()].add(len(self._members))
-        self._members.append(Member(nickname, peer, addresses))
+        self._add_member(Member(nickname, peer, addresses), is_host=True)
+
+    def _add_member(self, member: Member, *, is_host: bool) -> None:
+        number = len(self._members)
+        self._members.append(member)
+        for address in member.addresses:
+            self._owners[member.peer, address.packed] = self._owners[None, address.packed] = number
+        if is_host:
+            self._hosts[member.peer] = number
+
+    def find_end(self, address: Address, seen_by: PeerName | None, *, is_own: bool = False) -> End:
+        """Resolve an address as the host ``seen_by`` does. It ``is_own`` if that host has it."""
+        packed = address.packed
+        number = self._owners.get((seen_by, packed), self._owners.get((None, packed)))
+        if number is not None:
+            name, peer, _ = self._members[number]
+            return End(address, name, peer, number, is_host=self._hosts.get(peer) == number)
+        if is_own and (number := self._hosts.get(seen_by)) is not None:
+            name = self._members[number].name
+            return End(address, name, seen_by, number, is_host=True, is_selectable=False)
+        return End(address, peer=seen_by, is_host=True) if is_own else End(address)
 
     def _match(self, terms: Terms, *, is_subject: bool = False) -> set[int]:
         required = compile_selector(terms, is_subject=is_subject).requirements
@@ -84,6 +123,10 @@ class Directory:
     def find_subjects(self, terms: Terms) -> set[int]:
         """Return an id for each workload that a policy with this ``select`` applies to."""
         return self._match(terms, is_subject=True)
+
+    def find_peers(self, terms: Terms) -> set[int]:
+        """Return an id for each workload that a rule's ``from`` or ``to`` matches."""
+        return self._match(terms)
 
     def find_hosts(self, terms: Terms) -> set[PeerName]:
         """Return the peers of the workloads that a policy with this ``select`` applies to."""
