@@ -18,7 +18,7 @@ from netns.bare_host import COMMAND
 from netns.engines import IMAGE, RuntimeHost, find_skip_reason
 from netns.probes import TIMEOUT_S, Probe, Prober
 from netns.runtime_gate import ALL_REQUESTS, INSPECTS, RuntimeGate
-from netns.tools import in_namespace, wait_until
+from netns.tools import in_namespace, tcp_connection, tcp_listener, wait_until
 from support.matrix import deep_only
 
 pytestmark = [
@@ -154,6 +154,27 @@ def listen_outside(lab):
         for server, port in zip(servers, (PORT, OPEN_PORT), strict=True):
             server.bind((OUTSIDE, port))
         yield servers
+
+
+@deep_only
+def test_a_dry_run_lists_the_connections_of_a_containers_other_interface(lab):
+    lab.host.check_output("meshnet policy rm " + " ".join(tomllib.loads(POLICY)))
+    policy = '[db]\nselect = "service=db"\naccept = []\nconnect = []'
+    try:
+        with (
+            tcp_listener(lab.outside, OUTSIDE, 7001),
+            tcp_connection(lab.db, OUTSIDE, 7001),
+            tcp_connection(lab.outside, HOST, 8080),
+            tcp_connection(lab.far, lab.db.address, 80),
+            tcp_connection(lab.first, lab.db.secondary, 80),
+        ):
+            command = f"echo '{policy}' | meshnet policy apply - --dry-run --json"
+            report = json.loads(lab.host.check_output(command))
+    finally:
+        apply(lab, POLICY)
+    cuts = {(c["source_name"], c["destination_name"], c["port"]) for c in report["cuts"]}
+    assert cuts == {("db", "", 7001), ("", "db", 80), ("far", "db", 80)}
+    assert report["unchecked_hosts"] == []
 
 
 @deep_only

@@ -246,6 +246,16 @@ def test_a_policy_selects_a_running_program_as_a_server(world):
         assert query_tcp(world.box, ipv4, 81).name == "app"
 
 
+def test_a_program_reports_the_connections_that_a_policy_would_cut(world):
+    policy = '[app]\nselect = "name=app"\naccept = []'
+    with start_as_user(world.laptop, *build_program(SERVE, "app")) as process:
+        ipv4, _ = read_words(process)
+        with tcp_connection(world.box, ipv4, 80, TIMEOUT_S):
+            report = world.one.call_api("POST", "policy/apply", content=policy, dry_run=True)
+    cuts = [(cut["source_name"], cut["destination_name"], cut["port"]) for cut in report["cuts"]]
+    assert (cuts, report["unchecked_hosts"]) == ([("box", "app", 80)], [])
+
+
 def test_policies_select_a_new_program_as_a_client(world):
     policy = """
         [box]
