@@ -1,6 +1,6 @@
 """A custom node feature in one file: a notice board that all hosts share.
 
-python -m meshnet.node --feature examples/notice_board.py
+python -m meshnet.node --listen 127.0.0.1 --feature examples/notice_board.py
 meshnet --feature examples/notice_board.py notices "back at five"
 """
 

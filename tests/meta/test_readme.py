@@ -39,7 +39,7 @@ def test_index_links_to_every_page() -> None:
     assert {page for page in pages - {index.name} if f"({page})" not in text} == set()
 
 
-def test_library_example_shares_a_map_without_privileges(tmp_path) -> None:
+def test_library_example_shares_a_map_without_privileges(tmp_path, monkeypatch) -> None:
     """All capabilities are dropped, which rules out TAP devices, low ports and raw sockets."""
     (tmp_path / "share.py").write_text(get_block("python"))
     commands = get_block("sh", 2)
@@ -52,8 +52,11 @@ def test_library_example_shares_a_map_without_privileges(tmp_path) -> None:
     prefix = NO_PRIVILEGES if shutil.which("setpriv") else []
     with ExitStack() as stack:
         terminals = []
-        for line in commands.splitlines():
-            command = [*prefix, sys.executable, *line.split()[1:]]
+        export, *lines = commands.replace("python ", f"{sys.executable} ").splitlines()
+        password = subprocess.check_output(f"{export}; printenv MESHNET_PASSWORD", shell=True)
+        monkeypatch.setenv("MESHNET_PASSWORD", password.decode().strip())
+        for line in lines:
+            command = [*prefix, *line.removesuffix("&").split()]
             process = subprocess.Popen(command, cwd=tmp_path, stdout=PIPE, stderr=PIPE, text=True)
             terminals.append(stack.enter_context(process))
             stack.callback(process.kill)
