@@ -16,10 +16,14 @@ import time
 from meshnet import Mesh, MeshConfig, crdt
 
 PING_INTERVAL_S = 0.05
+PSK = bytes(32)
 
 
 async def serve(keys: str) -> None:
-    async with Mesh() as mesh, mesh.answer("file", lambda request: bytes(int(request.payload))):
+    async with (
+        Mesh(MeshConfig(psk=PSK)) as mesh,
+        mesh.answer("file", lambda request: bytes(int(request.payload))),
+    ):
         for first in range(0, int(keys), 10_000):
             batch = crdt.Batch()
             for number in range(first, min(first + 10_000, int(keys))):
@@ -45,12 +49,12 @@ async def measure(mesh: Mesh, transfer: asyncio.Future) -> None:
 
 
 async def sync(address: str) -> None:
-    async with Mesh(MeshConfig(peers=[address])) as mesh:
+    async with Mesh(MeshConfig(peers=[address], psk=PSK)) as mesh:
         await measure(mesh, asyncio.ensure_future(mesh.wait_synced()))
 
 
 async def ask(address: str, size_bytes: str) -> None:
-    async with Mesh(MeshConfig(peers=[address])) as mesh:
+    async with Mesh(MeshConfig(peers=[address], psk=PSK)) as mesh:
         await mesh.wait_connected(timeout_s=30)
         call = mesh.ask(mesh.connected_peers()[0], "file", size_bytes.encode(), timeout_s=30)
         await measure(mesh, asyncio.ensure_future(call))

@@ -148,7 +148,7 @@ def build_entry(number: int) -> Entry:
 
 async def publish_endpoints(node: Host) -> None:
     """Publish the records of all pods, and wait until ``node`` has indexed them."""
-    config = MeshConfig(listen="0.0.0.0:0", peers=[Underlay.ipv4(1)], discovery=False)
+    config = MeshConfig(listen="0.0.0.0:0", peers=[Underlay.ipv4(1)], discovery=False, open=True)
     async with contextlib.AsyncExitStack() as stack, asyncio.timeout(300):
         for first in range(PUBLISHERS):
             mesh = await stack.enter_async_context(Mesh(config))

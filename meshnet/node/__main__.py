@@ -38,6 +38,8 @@ def main() -> None:
     try:
         config = parse_options(sys.argv[1:], environment, load)
         check_architecture(os.uname().machine, sys.byteorder)
+        # The mesh checks this too, but only after a takeover has stopped the running node.
+        config.mesh.check_access(has_owner=config.has_stored_owner())
     except MeshError as error:
         # A file that is missing or still empty may be ready after a restart.
         is_transient = isinstance(error.__cause__, OSError | EOFError)

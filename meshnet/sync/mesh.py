@@ -59,7 +59,7 @@ async def _run_mesh(mesh: AsyncMesh, losses: list[DeliveryError]) -> AsyncIterat
 class Mesh(Portal[AsyncMesh]):
     """A peer with blocking calls, which starts immediately; see `meshnet.Mesh`.
 
-        with meshnet.sync.Mesh(MeshConfig(peers=["host-b"])) as mesh:
+        with meshnet.sync.Mesh(MeshConfig(peers=["host-b"], password=password)) as mesh:
             mesh.map("settings", meshnet.JSON)["limits"] = {"rps": 100}
 
     The caller closes ``state`` after the mesh. `call` reaches the rest of the asynchronous API.

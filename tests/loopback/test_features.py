@@ -156,7 +156,7 @@ def test_built_in_feature_needs_only_a_package_and_a_list_entry(tmp_path: Path) 
 
     assert "--notices-limit N" in run("-m", "meshnet.node", "--help")
     assert "notices " in run("-m", "meshnet", "--help")
-    (tmp_path / "node.toml").write_text("[notices]\nlimit = 7\n")
+    (tmp_path / "node.toml").write_text("open = true\n[notices]\nlimit = 7\n")
     assert "notices-limit" in run("-m", "meshnet", "check-config", "node.toml")
     run("tools/doc_tables.py")
     assert "| `--notices-limit N` |" in (tmp_path / "docs/reference/options.md").read_text()

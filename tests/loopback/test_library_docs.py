@@ -14,6 +14,7 @@ import meshnet
 from meshnet import JSON, FileState, Mesh, MeshConfig
 from meshnet.crdt import Counter
 from meshnet.events import MeshEvent
+from meshnet.wire import crypto
 from support.pages import page, python_blocks, section, tables
 from support.polling import until
 from support.two_meshes import two
@@ -113,7 +114,9 @@ def test_rpc_example_returns_the_response() -> None:
     asyncio.run(asyncio.wait_for(run_rpc_example(), 30))
 
 
-def test_cache_example_keeps_the_key_of_the_command_across_a_restart(tmp_path: Path) -> None:
+def test_cache_example_keeps_the_key_of_the_command_across_a_restart(tmp_path, monkeypatch) -> None:
+    monkeypatch.setenv("MESHNET_PASSWORD", "secret")
+    monkeypatch.setattr(crypto, "argon2id", lambda password, salt: crypto.blake2s(password + salt))
     command, replica = python_blocks(
         section(page("guides/library.md"), "Keep data across restarts")
     )
@@ -123,7 +126,7 @@ def test_cache_example_keeps_the_key_of_the_command_across_a_restart(tmp_path: P
         names: dict[str, Any] = {"__name__": "", "print": lambda *what: printed.put_nowait(what)}
         exec(command.replace('":0"', '"127.0.0.1:0"') + replica, names)
         for is_restart in (False, True):
-            async with Mesh(MeshConfig(listen="127.0.0.1:0")) as seed:
+            async with Mesh(MeshConfig(listen="127.0.0.1:0", password="secret")) as seed:
                 serving = asyncio.create_task(names["serve"](tmp_path, "127.0.0.1:0", seed.address))
                 assert await printed.get() == ("loaded", {"k": "v"} if is_restart else {})
                 if not is_restart:

@@ -37,7 +37,7 @@ def test_descriptor_exhaustion_by_idle_connections_does_not_crash_the_node(tmp_p
     def limit() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))
 
-    command = node_command(tmp_path, "--listen", ":0")
+    command = node_command(tmp_path, "--open", "--listen", ":0")
     log = tmp_path / "log"
     with log.open("wb") as out:
         process = subprocess.Popen(command, stderr=out, env=environment(), preexec_fn=limit)
@@ -84,7 +84,7 @@ def test_reloading_an_unusable_file_does_not_crash_the_node(tmp_path: Path) -> N
 def test_host_addresses_are_announced_again_after_rapid_reloads(tmp_path: Path) -> None:
     file = tmp_path / "meshnet.toml"
     file.write_text("")
-    command = node_command(tmp_path, "--listen", ":0", "--config", str(file))
+    command = node_command(tmp_path, "--open", "--listen", ":0", "--config", str(file))
     process = subprocess.Popen(command, stderr=subprocess.DEVNULL, env=environment())
     client = Client(tmp_path / "api.sock")
     try:

@@ -21,7 +21,7 @@ def get_port(mesh):
 
 def create_peer(first=None, host="127.0.0.1", *, listen=":0", state=None, **settings):
     peers = [join_host_port(host, get_port(first))] if first else []
-    return Mesh(MeshConfig(listen=listen, peers=peers, **settings), state=state)
+    return Mesh(MeshConfig(listen=listen, peers=peers, open=True, **settings), state=state)
 
 
 def list_links(mesh):

@@ -116,7 +116,7 @@ async def serve(mesh, log, host, seed, has_state):
 async def run(state, log, host, seed, peers, token):
     """Run until stdin ends. The replica without a ``token`` is the admin."""
     try:
-        async with Mesh(MeshConfig(peers=peers, token=token), state=state) as mesh:
+        async with Mesh(MeshConfig(peers=peers, token=token, open=not token), state=state) as mesh:
             if not (token or mesh.is_locked):
                 await mesh.lock(force=True)
             await serve(mesh, log, host, seed, has_state=state is not None)

@@ -40,6 +40,7 @@ class PluginNode:
     def start(self):
         docker = f"DOCKER_HOST=unix://{self.site.directory}/docker.sock"
         options = ("--docker", "--address", "auto", "--api", str(self.client.path), *self.peers)
+        options += ("--open",)
         command = [*self.host.nsenter_prefix(), "env", docker, sys.executable, "-c", NODE, *options]
         self.process = subprocess.Popen(command, stderr=subprocess.DEVNULL)
         self.site.callback(terminate, [self.process])

@@ -26,7 +26,7 @@ async def main(path, listen, *peers):
 
     sys.addaudithook(record_connect)
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, asyncio.current_task().cancel)
-    config = MeshConfig(nickname=path.stem, listen=listen, peers=peers)
+    config = MeshConfig(nickname=path.stem, listen=listen, peers=peers, psk=bytes(32))
     async with Mesh(config) as mesh:
         while True:
             links = [c for c in mesh.report()["connections"] if c["state"] == "established"]

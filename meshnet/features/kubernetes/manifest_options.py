@@ -27,6 +27,7 @@ _REFUSED = {
     "password": f"the manifest would contain it in plain text; {_USE_SECRET}",
     "password-file": f"the pod cannot read this file; {_USE_SECRET}",
     "key-file": f"the pod cannot read this file; {_USE_SECRET}",
+    "open": "the add-on always has a key",
     "owner": NOT_LOCKABLE,
     "token": NOT_LOCKABLE,
     "token-file": NOT_LOCKABLE,

@@ -127,6 +127,7 @@ def build_request(
         raise ConfigError("invalid labels: expected strings as keys and as values")
     if config.token is not None and not config.peers:
         raise ConfigError("a token needs peers: name a member of the locked mesh")
+    config.check_access()
     # The default port belongs to the host's node, and a program that dials needs no fixed port.
     listen = ":0" if config.peers and config.listen == MeshConfig().listen else config.listen
     config = attrs.evolve(config, nickname=name, listen=listen)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TypedDict
@@ -16,7 +15,6 @@ from meshnet.node.reload import get_security_warnings
 from meshnet.settings.core import CONFIG
 from meshnet.settings.options import build_config
 from meshnet.settings.sources import read_sources
-from meshnet.store.owner import OWNER_FILE
 
 
 class ConfiguredSetting(TypedDict):
@@ -59,7 +57,8 @@ def check_config(
         if setting.name in merged.given and setting is not CONFIG
     ]
     ignored = [f"ignoring unknown variable {variable}" for variable in config.ignored_variables]
-    is_locked = os.path.exists(config.state_dir / OWNER_FILE)  # noqa: PTH110  # It never raises.
+    is_locked = config.has_stored_owner()
+    config.mesh.check_access(has_owner=is_locked)
     security = get_security_warnings(config.mesh, is_locked=is_locked)
     return {"settings": settings, "warnings": [*config.warnings, *security, *ignored]}
 

@@ -210,10 +210,10 @@ def check_config(ctx: click.Context, file: Path | None, as_json: bool) -> None:
     they do to a node. Node options may follow after `--`.
 
     Examples:
-      $ meshnet check-config -- --nickname web --mtu 1400
-      SETTING   SOURCE        VALUE
-      nickname  command line  web
-      mtu       command line  1400
+      $ meshnet check-config -- --listen 127.0.0.1 --mtu 1400
+      SETTING  SOURCE        VALUE
+      listen   command line  127.0.0.1
+      mtu      command line  1400
 
     Manual:
       docs/reference/options.md

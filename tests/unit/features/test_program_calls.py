@@ -40,7 +40,7 @@ def channel():
 
 
 def build_request(**settings):
-    return calls.build_request(MeshConfig(**settings), {}, None)
+    return calls.build_request(MeshConfig(open=True, **settings), {}, None)
 
 
 def test_request_has_the_name_the_labels_and_the_subnet():
@@ -57,7 +57,7 @@ def test_programs_without_a_nickname_get_distinct_names():
     ("nickname", "labels"), [("localhost", {}), ("a b", {}), ("a", {"k": 1}), ("a", {1: "v"})]
 )
 def test_invalid_name_or_label_is_refused(nickname, labels):
-    config = MeshConfig(nickname=nickname)
+    config = MeshConfig(nickname=nickname, psk=PSK)
     with pytest.raises(ConfigError):
         calls.build_request(config, labels, None)
 

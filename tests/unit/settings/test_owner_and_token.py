@@ -95,7 +95,8 @@ def test_check_config_hides_the_token_and_knows_a_locked_state(tmp_path, save):
     checked = check_config(file, [], {"MESHNET_TOKEN": TOKEN})
     assert not checked["warnings"]
     assert TOKEN not in str(checked)
-    assert check_config(file, [], {})["warnings"]
+    with pytest.raises(ConfigError):
+        check_config(file, [], {})
     with FileState(tmp_path / "state") as state:
         state.keep_owner(parse_owner(KEY.owner))
     assert not check_config(file, [], {})["warnings"]

@@ -52,17 +52,17 @@ def test_each_configured_setting_is_reported_with_its_source(tmp_path: Path) -> 
 
 
 def test_installed_file_is_the_default(tmp_path: Path, installed: Path) -> None:
-    assert check_config(None, [], {})["settings"] == []
-    write(installed, "mtu = 1300\n")
-    other = str(write(tmp_path / "other.toml", "mtu = 1400\n"))
+    assert len(check_config(None, ["--open"], {})["settings"]) == 1
+    write(installed, "open = true\n")
+    other = str(write(tmp_path / "other.toml", "open = true\n"))
     for file, options, environment, source in (
         (None, [], {}, str(installed)),
         (Path(other), [], {}, other),
         (None, ["--config", other], {}, other),
         (None, [], {"MESHNET_CONFIG": other}, other),
     ):
-        [mtu] = check_config(file, options, environment)["settings"]
-        assert mtu["source"] == source
+        [setting] = check_config(file, options, environment)["settings"]
+        assert setting["source"] == source
 
 
 def test_inaccessible_installed_file_is_not_taken_for_a_missing_one(installed: Path) -> None:
