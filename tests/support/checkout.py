@@ -44,8 +44,9 @@ class Checkout:
         self.git("init", "--quiet")
         self._commit()
 
-    def git(self, *arguments: str) -> None:
-        subprocess.run(["git", *_IDENTITY, *arguments], cwd=self.directory, check=True)
+    def git(self, *arguments: str, **variables: str) -> None:
+        command = ["git", *_IDENTITY, *arguments]
+        subprocess.run(command, cwd=self.directory, env=os.environ | variables, check=True)
 
     def switch_to(self, commit: str) -> None:
         """Replace the build inputs with those of a commit in the project's history."""
@@ -53,16 +54,17 @@ class Checkout:
         archive = subprocess.check_output(["git", "archive", commit, *_BUILD_INPUTS], cwd=ROOT)
         self.git("rm", "-r", "--quiet", *_BUILD_INPUTS)
         subprocess.run(["tar", "-x"], input=archive, cwd=self.directory, check=True)
-        self._commit()
+        date = subprocess.check_output(["git", "log", "-1", "--format=%cI", commit], cwd=ROOT)
+        self._commit(GIT_COMMITTER_DATE=date.decode().strip())  # It is in the package's version.
 
     def commit_later_version(self) -> None:
         file = self.directory / "meshnet/version.py"
         file.write_text(file.read_text().replace(f'"{__version__}"', f'"{LATER_VERSION}"'))
         self._commit()
 
-    def _commit(self) -> None:
+    def _commit(self, **variables: str) -> None:
         self.git("add", "--all")
-        self.git("commit", "--quiet", "--no-gpg-sign", "--message=Release")
+        self.git("commit", "--quiet", "--no-gpg-sign", "--message=Release", **variables)
 
     def build(self, output: Path, *steps: str, **variables: str) -> Path:
         """Run steps of tools/dist.sh with more environment variables; move dist/ to ``output``."""

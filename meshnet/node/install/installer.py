@@ -30,7 +30,7 @@ from meshnet.linux.weave import BRIDGE as WEAVE_BRIDGE
 from meshnet.linux.weave import GUIDE as WEAVE_GUIDE
 from meshnet.node.host.bridge_name import find_managed_bridge
 from meshnet.node.host.overlay_mtu import read_mtu_record
-from meshnet.node.install import identity, membership, paths, weave
+from meshnet.node.install import identity, keep_open, membership, paths, weave
 from meshnet.node.install.arguments import load_config, parse_node_options
 from meshnet.node.install.bundle import Bundle
 from meshnet.node.install.config_editor import (
@@ -160,6 +160,8 @@ class _Installation:
         weave.check_port(str(settings.get("listen", MeshConfig().listen)))
         self._is_on_weave = settings.get("bridge") == WEAVE_BRIDGE
         self._warnings = [] if self._is_on_weave else weave.list_warnings()
+        if self._previous_text is not None and keep_open.has_former_bundle():
+            self._previous_text = keep_open.add_open(self._previous_text, self._warnings.append)
         self._has_moved = identity.has_moved() and not self._flags.new_identity
         if self._flags.delete_password:
             membership.check_password_is_unused(self._changes)
@@ -207,7 +209,7 @@ class _Installation:
             secret = plan_secret_file(
                 self._changes,
                 self._current,
-                is_first=self._previous_text is None,
+                is_first=self._previous_text is None and not self._changes.get("open"),
                 is_locked=self._stored_owner is not None,
                 may_rejoin=self._flags.new_identity or self._has_moved,
                 variables=variables,
@@ -233,6 +235,10 @@ class _Installation:
         adopts_mtu = "peers" in self._changes and "mtu" not in self._changes
         if adopts_mtu and _is_mtu_provisional(self._current):
             text = remove_setting(text, "mtu")
+        if any(map(parse_settings(text).get, membership.SECRET_KEYS)):
+            if self._changes.get("open"):
+                raise ConfigError("--open has no effect on a host with a secret; omit it")
+            text = remove_setting(text, "open")  # The loss of the secret must not open the mesh.
         return text
 
     def _plan_files(self) -> list[PlannedFile]:

@@ -34,6 +34,7 @@ SHIPPED_UNIT = PROGRAM / "meshnet.service"
 UNIT = SERVICE_UNIT
 DROP_INS = UNIT.with_name(f"{UNIT.name}.d")
 """The operator's overrides, which `systemctl edit` creates."""
+RUNTIME_DROP_INS = Path("/run/systemd/system") / DROP_INS.name
 STANDBY_UNIT = UNIT.with_name("meshnet-docker-standby.service")
 """The unit that runs `STANDBY`. It is installed only with --docker."""
 STANDBY = PROGRAM / "docker-standby.py"

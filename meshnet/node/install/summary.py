@@ -232,6 +232,8 @@ def build_join_command(
     words += [f"--mtu={mesh.mtu}"] if mesh.mtu != defaults.mtu else []
     if mesh.password is not None:
         return pipe_password(words, mesh.password)
+    if mesh.is_open and mesh.open:
+        return shlex.join([*words, "--open"])
     # The operator copies the key file.
     return shlex.join([*words, f"--key-file={key_files[0]}"]) if key_files else None
 

@@ -14,6 +14,7 @@ from meshnet.linux.routing.local_networks import LocalNetwork
 from meshnet.node.install import (
     identity,
     installer,
+    keep_open,
     membership,
     paths,
     secret_input,
@@ -102,7 +103,7 @@ def node(monkeypatch, tmp_path):
         directory.mkdir(parents=True)
     paths.MACHINE_ID.write_text("first\n")
     monkeypatch.setitem(secret_input._SECRET_FILES, "password-file", paths.PASSWORD)
-    for module in (identity, installer, membership, summary, uninstaller):
+    for module in (identity, installer, keep_open, membership, summary, uninstaller):
         monkeypatch.setattr(module, "Client", node.create_client)
     for module in (installer, uninstaller):
         monkeypatch.setattr(module, "detect_service", lambda: node)
@@ -296,3 +297,27 @@ def test_the_only_admin_is_warned_and_may_cancel_its_uninstall(node, monkeypatch
     with pytest.raises(ConfigError):
         uninstaller.uninstall(keep_state=False, purge=False, echo=lines.append, confirm=cancel)
     assert ("meshnet promote" in "".join(lines), node.is_running) == (True, is_running)
+
+
+def read_settings():
+    return parse_settings(paths.SETTINGS.read_text())
+
+
+def test_open_replaces_the_password_until_the_host_gets_one(node):
+    install("--open")
+    assert (read_settings()["open"], paths.PASSWORD.exists()) == (True, False)
+    install(PEER, stdin="right")
+    assert "open" not in read_settings()
+    with pytest.raises(ConfigError):
+        install("--open")
+
+
+@pytest.mark.parametrize("is_former", [True, False])
+def test_only_an_installation_of_the_last_release_stays_open(node, is_former):
+    package = paths.BUNDLE_DIR / "lib/python3.11/site-packages/meshnet/node/install"
+    package.mkdir(parents=True)
+    if not is_former:
+        (package / "keep_open.py").touch()
+    paths.SETTINGS.write_text("")
+    install()
+    assert ("open" in read_settings()) == is_former
