@@ -47,13 +47,13 @@ done
 say "on the first host: $install"
 attach_web=$(print_block docs/guides/containers.md 2) attach_db=$(print_block docs/guides/containers.md 3)
 # The shell must keep running, because the node exits with the shell's PID namespace.
-run_on_host 1 "$install"$'\n'"$attach_web"$'\necho first host ready; sleep infinity' >"$copies/output" 2>&1 &
+run_on_host 1 "$install"$'\nmeshnet join-command\n'"$attach_web"$'\necho first host ready; sleep infinity' >"$copies/output" 2>&1 &
 until grep -qs '^first host ready' "$copies/output"; do
   kill -0 $! 2>/dev/null || { cat "$copies/output" >&2; die 'the commands for the first host failed'; }
   sleep 0.2
 done
 if grep -i 'warning' "$copies/output" >&2; then die 'the first host printed a warning'; fi
-# The installer indents the join command, `echo PASSWORD | ...`, and prints a ping on the next line.
-join=$(grep -A 1 '^  echo' "$copies/output")$'\n'$attach_db
+ping=$(sed -n 's/^This host has the address \([0-9.]*\)\.$/ping -c 3 \1/p' "$copies/output")
+join=$(grep '^echo ' "$copies/output")$'\n'$ping$'\n'$attach_db
 say "on the second host: ${join//$'\n'/;}"
 run_on_host 2 "$join"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import pty
 import re
 import signal
 import subprocess
@@ -13,7 +14,7 @@ from pathlib import Path
 
 from meshnet.cli.lab.hosts import Namespace
 from meshnet.report import Report
-from netns.tools import run_command, wait_until
+from netns.tools import environment, run_command, wait_until
 
 COMMAND = f"{sys.executable} -m meshnet"
 """The shell command that runs the CLI of this checkout."""
@@ -78,6 +79,24 @@ class BareHost:
         result = self.run(line)
         assert result.returncode == 0, f"{line}: {result.stdout}{result.stderr}"
         return result.stdout
+
+    def read_screen(self, line: str) -> str:
+        """Like `check_output`, but on a terminal, where the installer prints the join command."""
+        # These variables would direct a client to a daemon of the test machine.
+        line = f"unset CONTAINER_HOST DBUS_SYSTEM_BUS_ADDRESS DOCKER_HOST; {line}"
+        controller, terminal = pty.openpty()
+        command = [*self.nsenter_prefix(), "timeout", str(self.command_timeout_s), "sh", "-c", line]
+        streams = {"stdin": subprocess.DEVNULL, "stdout": terminal, "stderr": terminal}
+        output = b""
+        with subprocess.Popen(command, env=environment(), **streams) as process:
+            os.close(terminal)
+            with contextlib.suppress(OSError):  # EIO is the end of a terminal's output.
+                while chunk := os.read(controller, 65536):
+                    output += chunk
+            os.close(controller)
+        text = output.decode().replace("\r\n", "\n")
+        assert process.returncode == 0, f"{line}: {text}"
+        return text
 
     def report(self) -> Report:
         """Return the output of `meshnet report`."""

@@ -17,7 +17,7 @@ def test_quick_start_attaches_two_containers_and_detaches_one(site):
     # The package is already installed here; `make check-fresh` runs the README's copy.
     assert install in read_shell_blocks("README.md")
     first, second = (site.bare_host(number) for number in (1, 2))
-    second.check_output(parse_join_commands(first.check_output(f"{COMMAND} install"))[0])
+    second.check_output(parse_join_commands(first.read_screen(f"{COMMAND} install"))[0])
     ipv4, ipv6 = (
         each.partition("/")[0] for each in first.check_output(f"set -e\n{attach_web}").split()
     )

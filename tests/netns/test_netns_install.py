@@ -24,7 +24,7 @@ def test_two_hosts_install_join_reconfigure_and_uninstall(bare_hosts: list[BareH
     first, second = bare_hosts
     before = [host.snapshot() for host in bare_hosts]
 
-    output = first.check_output(f"{COMMAND} install")
+    output = first.read_screen(f"{COMMAND} install")
     assert "without systemd" in output
     join, ping = parse_join_commands(output)
     password = join.split()[1]
@@ -123,10 +123,10 @@ def test_getting_started_commands_work_as_documented(bare_hosts: list[BareHost])
 
     # The package is already installed here, so only the last command is run.
     assert install.splitlines()[-1] == "meshnet install"
-    output = parse_join_commands(first.check_output(f"{COMMAND} install"))
+    output = parse_join_commands(first.read_screen(f"{COMMAND} install"))
     assert [line.split()[0] for line in output] == [line.split()[0] for line in documented]
     second.check_output(" && ".join(output))
-    assert parse_join_commands(first.check_output("meshnet install")) == [
+    assert parse_join_commands(first.read_screen("meshnet install")) == [
         line.replace(COMMAND, ".venv/bin/meshnet") for line in output
     ]
     assert "2 of 2 hosts reachable" in second.check_output(verify)
@@ -163,7 +163,7 @@ def test_installer_avoids_ranges_that_overlap_host_routes(bare_hosts: list[BareH
 def test_joining_host_fails_if_the_mesh_range_overlaps_its_network(bare_hosts) -> None:
     first, host = bare_hosts
     host.check_output("ip addr add 10.40.0.1/16 dev eth0")
-    join, _ping = parse_join_commands(first.check_output(f"{COMMAND} install"))
+    join, _ping = parse_join_commands(first.read_screen(f"{COMMAND} install"))
     joining = host.run(join)
     assert joining.returncode == 1
     for value in ("10.40.0.0/16", "eth0", "10.32.0.0/12"):

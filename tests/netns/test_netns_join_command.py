@@ -15,13 +15,13 @@ def test_password_is_printed_only_for_a_new_mesh_or_on_request(bare_hosts):
     first, second = bare_hosts
 
     def prints_password(host, line):
-        return password in host.check_output(f"{line} 2>&1")
+        return password in host.read_screen(line)
 
     missing = first.run(f"{COMMAND} join-command")
     assert (missing.returncode, missing.stdout, missing.stderr.count("\n")) == (1, "", 1)
 
     first.check_output(f"nft '{DROP_DNS}'")
-    output = first.check_output(f"{COMMAND} install")
+    output = first.read_screen(f"{COMMAND} install")
     password = first.check_output("cat /etc/meshnet/password").strip()
     troubles = json.loads(first.check_output("meshnet status --json"))["troubles"]
     [trouble] = [each for each in troubles if each["id"] == "host-firewall"]
@@ -35,6 +35,7 @@ def test_password_is_printed_only_for_a_new_mesh_or_on_request(bare_hosts):
     assert not prints_password(second, join)
     assert prints_password(second, "meshnet join-command")
     assert prints_password(second, "meshnet install")
+    assert not prints_password(second, "meshnet install | cat")
     assert not prints_password(second, "meshnet install --quiet")
     assert not prints_password(second, join)  # Nothing changes, but it is not a bare run.
     result = json.loads(first.check_output("meshnet install --quiet --json"))
@@ -53,5 +54,5 @@ def test_password_is_printed_only_for_a_new_mesh_or_on_request(bare_hosts):
     assert password not in denied.stdout + denied.stderr
 
     first.check_output("meshnet uninstall")
-    output = first.check_output(f"{COMMAND} install --quiet 2>&1")
+    output = first.read_screen(f"{COMMAND} install --quiet")
     assert first.check_output("cat /etc/meshnet/password").strip() not in output

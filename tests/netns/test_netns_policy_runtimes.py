@@ -81,7 +81,7 @@ def lab(tmp_path_factory):
             upstream = f"/proc/{host.nsenter_prefix()[2]}/root/run/{path}"
             gates[name] = site.enter_context(RuntimeGate(site.directory / name, upstream))
             variables += f"{variable}=unix://{site.directory / name} "
-        output = host.check_output(f"{variables} {COMMAND} install --docker")
+        output = host.read_screen(f"{variables} {COMMAND} install --docker")
         other.join(output, HOST)
         host.start_docker_and_podman()
         host.check_output(

@@ -110,7 +110,7 @@ def test_all_features_work_within_the_systemd_sandbox(scratch: Path) -> None:
         pytest.skip(f"not on this machine: {reason}")
     with Site(scratch, 2) as site:
         one, other = (site.bare_host(number, SystemdHost) for number in (1, 2))
-        output = one.check_output(f"{COMMAND} install {OPTIONS} --view :4040")
+        output = one.read_screen(f"{COMMAND} install {OPTIONS} --view :4040")
         join, ping = parse_join_commands(output)
         other.check_output(f"{join} {OPTIONS}")
         other.check_output(ping)

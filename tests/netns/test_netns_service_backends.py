@@ -38,7 +38,7 @@ def lab(tmp_path_factory):
     with Site(tmp_path_factory.mktemp("b"), 2) as site:
         host = site.bare_host(1, RuntimeHost)
         other = site.bare_host(2)
-        output = host.check_output(f"{COMMAND} install --docker")
+        output = host.read_screen(f"{COMMAND} install --docker")
         other.join(output, Underlay.ipv4(1))
         host.start_docker_and_podman()
         entrypoint = """-c 'ENTRYPOINT ["/bin/httpd", "-f", "-h", "/www"]'"""

@@ -217,7 +217,7 @@ def install_hosts(site):
         host.apt_install(package)
     kind = partial(DebianHost, release=RELEASE, layers=[image])
     hosts = {number: site.bare_host(number, kind) for number in range(1, HOSTS + 1)}
-    join, _ = parse_join_commands(hosts[1].check_output("meshnet install"))
+    join, _ = parse_join_commands(hosts[1].read_screen("meshnet install"))
     for number in range(2, HOSTS + 1):
         hosts[number].check_output(join)
     return hosts

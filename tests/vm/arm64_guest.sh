@@ -67,9 +67,9 @@ done
 step "$install"
 on 1 bash -ec "$install" | tee /tmp/installed
 if grep -i warning /tmp/installed; then exit 1; fi
-step 'the printed join command and ping'
-join=$(grep -A 1 '^  echo' /tmp/installed)
-on 2 bash -ec "$join"
+step 'the join command and a ping'
+on 2 bash -ec "$(on 1 meshnet join-command)"
+on 2 ping -c 3 "$(sed -n 's/^This host has the address \([0-9.]*\)\.$/\1/p' /tmp/installed)"
 [ "$scope" != ping-only ] || exit 0
 
 step 'containers and a service'

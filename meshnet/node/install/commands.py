@@ -60,9 +60,10 @@ def _print_full_help(ctx: click.Context, _option: click.Parameter, is_set: bool)
 def install(arguments: tuple[str, ...], as_json: bool, **flags: bool) -> None:
     """Install or reconfigure the node as a service. Requires root.
 
-    On the first host, omit PEER; the command prints the join command for the other hosts. The host
-    gets an overlay address automatically. To join a locked mesh, pipe in the token from `meshnet
-    invite`, or set MESHNET_TOKEN.
+    On the first host, omit PEER. At a terminal, the command then prints the join command for the
+    other hosts; a script calls `meshnet join-command`. The host gets an overlay address
+    automatically. To join a locked mesh, pipe in the token from `meshnet invite`, or set
+    MESHNET_TOKEN.
 
     Node options are saved in /etc/meshnet/meshnet.toml, which you may also edit. Run the command
     again to change settings or apply your edits. If meshnet is from the Debian package, apt

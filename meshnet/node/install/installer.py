@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import ipaddress
 import os
+import sys
 import tempfile
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import reduce
@@ -245,7 +246,7 @@ class _Installation:
         files = []
         if self._secret is not None:
             files.append(self._secret)
-        shows_password = self._flags.delete_password and "password" in self._current
+        shows_password = self._current.get("password") != parse_settings(self._text).get("password")
         files.append(
             PlannedFile(
                 paths.SETTINGS,
@@ -402,9 +403,10 @@ class _Installation:
             self._echo(f"To add another host, {_INVITE}.")
             return None
         line = None
-        # The join command contains the password, which must stay out of the logs of routine runs.
         is_first_host = self._is_new_mesh and not self._config.mesh.peers
-        if is_first_host or (self._is_unchanged and not self._arguments):
+        is_wanted = is_first_host or (self._is_unchanged and not self._arguments)
+        # The join command contains the password, which must stay out of logs.
+        if is_wanted and (self._config.mesh.password is None or sys.stdout.isatty()):
             line = build_join_command(self._config, _list_key_files(self._text), command, allocated)
         if line is None and "owner" in self._changes:
             self._echo("Once every host has the owner, run `meshnet lock` on the future admin.")

@@ -321,3 +321,16 @@ def test_only_an_installation_of_the_last_release_stays_open(node, is_former):
     paths.SETTINGS.write_text("")
     install()
     assert ("open" in read_settings()) == is_former
+
+
+@pytest.mark.parametrize("is_terminal", [True, False])
+def test_the_password_is_printed_only_to_a_terminal(node, monkeypatch, is_terminal):
+    monkeypatch.setattr(summary, "_get_advertised_address", lambda: PEER)
+    monkeypatch.setattr("sys.stdout", mock.Mock(isatty=lambda: is_terminal))
+    monkeypatch.setattr("sys.stdin", None)
+    for arguments in (["--no-tap"], []):  # A new mesh, and then a run that changes nothing.
+        lines = []
+        result = installer.install(arguments, ["meshnet"], lines.append)
+        password = paths.PASSWORD.read_text().strip()
+        assert (password in str(lines), password in str(result)) == (is_terminal, is_terminal)
+        assert ("meshnet join-command" in str(lines)) != is_terminal
