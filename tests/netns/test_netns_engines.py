@@ -208,7 +208,7 @@ def test_removed_containers_release_addresses_even_if_the_node_was_down(two):
         table = host.check_output("nft list table ip meshnet_out_meshbr0")
         assert re.findall(r"chain (\w+)", table) == ["mark_remote_targets", "remote_targets"]
         assert "elements" not in table
-        host.check_output("meshnet uninstall")
+        host.check_output("meshnet uninstall --yes")
         assert (
             host.check_output("ls /etc/cni/net.d /opt/cni/bin /run/docker/plugins").count("meshnet")
             == 0

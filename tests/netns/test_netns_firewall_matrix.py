@@ -152,7 +152,7 @@ def read_ruleset(shell):
 
 def find_removal_command(shell):
     """Run `meshnet uninstall`, and return the firewall command that it prints, or ""."""
-    output = shell.check_output(f"{sys.executable} -m meshnet uninstall")
+    output = shell.check_output(f"{sys.executable} -m meshnet uninstall --yes")
     return output.partition("run:\n")[2].strip()
 
 

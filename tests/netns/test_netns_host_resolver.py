@@ -92,7 +92,7 @@ def test_host_resolves_via_systemd_resolved_and_uninstall_restores_it(site, host
     wait_until(
         lambda: get_dns_report(host)["is_on_host"], 10, "adoption of the existing DNS setting"
     )
-    host.check_output("meshnet uninstall")
+    host.check_output("meshnet uninstall --yes")
     assert host.check_output("resolvectl dns; resolvectl domain") == before
 
 
@@ -139,5 +139,5 @@ def test_dns_servers_of_an_external_bridge_are_preserved(site, host):
     text = wait_until(find_trouble, 10, "the trouble dns-not-on-host")["text"]
     assert "theirs" in text
     assert "192.0.2.77" in text
-    host.check_output("meshnet uninstall")
+    host.check_output("meshnet uninstall --yes")
     assert host.check_output("resolvectl dns theirs").endswith(": 192.0.2.77\n")

@@ -147,9 +147,8 @@ def uninstall(keep_state: bool, purge: bool, yes: bool, as_json: bool) -> None:
     (`disconnected` in --json) and the files that remain. If ufw or firewalld is still open for
     meshnet, it prints the command that closes it (`firewall_commands`).
 
-    At a terminal, it asks for confirmation if containers are attached, or if the host is the only
-    reachable admin (`warnings`). A command that has a terminal of its own, as from `ssh -t`, may
-    belong to a script, so it continues after 60 s.
+    It asks for confirmation if containers are attached, or if the host is the only reachable admin
+    (`warnings`). Without a terminal, or with --json, it then changes nothing unless you pass --yes.
 
     If a Docker network of the mesh remains, because of --keep-state or because Docker is stopped,
     /opt/meshnet, the `meshnet` command and the Docker standby remain too. To remove them, run the
@@ -166,12 +165,18 @@ def uninstall(keep_state: bool, purge: bool, yes: bool, as_json: bool) -> None:
     """
     if keep_state and purge:
         raise click.UsageError("--keep-state and --purge are mutually exclusive")
-    from meshnet.node.install import prompt
     from meshnet.node.install.lock import hold_install_lock
     from meshnet.node.install.uninstaller import uninstall as run
 
     def confirm() -> None:
-        if not (yes or as_json) and not prompt.confirm("Uninstall?", prompt.find_caller()):
+        if yes:
+            return
+        if as_json or not sys.stdin.isatty():
+            raise ConfigError(
+                "this disconnects containers, or removes the only reachable admin; "
+                "confirm with --yes"
+            )
+        if not click.confirm("Uninstall?", err=True):
             raise ConfigError("cancelled; nothing was changed")
 
     echo = _discard if as_json else click.echo

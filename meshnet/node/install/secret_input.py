@@ -16,7 +16,7 @@ from meshnet.errors import ConfigError
 from meshnet.node.install import membership, paths
 from meshnet.node.install.config_editor import TomlValue, as_list
 from meshnet.node.install.file_plan import PlannedFile
-from meshnet.node.install.prompt import is_stdin_a_script
+from meshnet.node.install.script_input import is_stdin_a_script
 from meshnet.settings.secret_files import is_spent
 from meshnet.settings.text_files import MAX_FILE_BYTES, open_text
 from meshnet.wire.tokens import is_token

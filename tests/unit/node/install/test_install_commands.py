@@ -77,6 +77,30 @@ def test_root_is_required(monkeypatch: pytest.MonkeyPatch) -> None:
         assert "run it as root" in str(done.exception)
 
 
+@pytest.mark.parametrize(
+    ("options", "is_terminal", "typed", "proceeds"),
+    [
+        ([], False, "y\n", False),
+        (["--json"], True, "y\n", False),
+        ([], True, "", False),
+        ([], True, "\n", False),
+        ([], True, "y\n", True),
+        (["--yes", "--json"], False, "", True),
+    ],
+)
+def test_uninstall_needs_an_answer_or_yes(monkeypatch, options, is_terminal, typed, proceeds):
+    def uninstall(confirm, **_options):
+        sys.stdin.isatty = lambda: is_terminal
+        confirm()
+        return {"removed": [], "left": [], "firewall_commands": {}}
+
+    monkeypatch.setattr("meshnet.node.install.uninstaller.uninstall", uninstall)
+    monkeypatch.setattr(lock, "hold_install_lock", contextlib.nullcontext)
+    result = CliRunner().invoke(cli, ["uninstall", *options], input=typed)
+    assert result.exit_code == (0 if proceeds else 1)
+    assert result.exception is None or isinstance(result.exception, ConfigError | SystemExit)
+
+
 def test_concurrent_runs_are_rejected(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr("os.geteuid", lambda: 0)
     monkeypatch.setattr(lock, "LOCK", tmp_path / "lock")
