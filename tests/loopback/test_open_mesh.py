@@ -10,8 +10,9 @@ import attrs
 import pytest
 
 import meshnet
-from meshnet import ConfigError, FileState, Mesh, MeshConfig, sync
+from meshnet import FileState, Mesh, MeshConfig, sync
 from meshnet.aio.members.commands import generate_recovery_key
+from meshnet.errors import ConfigError
 from meshnet.features.programs import calls
 from meshnet.features.programs.commands import EXIT_NOT_JOINED, run
 from meshnet.node.reload import Reloader

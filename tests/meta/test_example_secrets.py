@@ -17,7 +17,7 @@ NODE_COMMAND = re.compile(r"^(?:\$ |sudo )*(?:meshnet node|python3? -m meshnet\.
 SAFE_OPTION = re.compile(r"--(password-file|key-file|token-file|listen[ =]127\.0\.0\.1)\b")
 # A value is literal unless it is a shell expansion, or a placeholder such as TOKEN or ….
 LITERAL_SECRET = re.compile(
-    r"""(?:--password[ =]|\b(?:MESHNET|WEAVE)_PASSWORD(?:=|: )|literal[ =]"?password=|^password = )"""
+    r"""(?:--password[ =]|(?:MESHNET|WEAVE)_PASSWORD(?:=|: )|literal[ =]"?password=|^password = )"""
     r"""["']?(?![A-Z]+\b)\w.*""",
     re.M,
 )
