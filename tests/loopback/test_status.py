@@ -141,7 +141,7 @@ def test_port_in_use_error_names_the_option(tmp_path: Path, option: str) -> None
 def test_unavailable_address_error_names_the_option(
     tmp_path: Path, option: str, address: str
 ) -> None:
-    config = parse_options(node_command(tmp_path, option, address)[3:], {})
+    config = parse_options(node_command(tmp_path, "--open", option, address)[3:], {})
     with pytest.raises(ListenError, match=option):
         asyncio.run(run_node(config, lambda: config))
 

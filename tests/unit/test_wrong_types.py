@@ -33,6 +33,7 @@ A = Origin(ALICE.name, 1)
         *(("also_accept", value, "list of passwords") for value in ("a", b"a", 5, [None])),
         *(("mtu", value, "integer") for value in ("big", None, 1400.0, True)),
         *(("discovery", value, "True or False") for value in ("no", 1, None)),
+        ("open", "no", "True or False"),
         *(
             (name, value, "True or False")
             for name in ("tcp_fallback", "force_tcp", "nat_traversal", "multicast_snooping")
