@@ -184,9 +184,6 @@ def test_docker_routes_survive_a_node_restart_and_allow_a_second_network(docker)
     get_error_line(docker.run("meshnet docker network db --multicast-route"), 1, 2)
     create = "docker network create -d meshnet --ipam-driver meshnet --subnet 10.33.7.0/24"
     assert "multicast_route" in docker.run(f"{create} -o multicast_route=never x").stderr
-    docker.check_output(f"{create} --internal closed")
-    run_container(docker, "closed", "closed")
-    assert docker.run("docker exec closed busybox ip route get 10.40.0.9").returncode
 
 
 def test_only_mesh_containers_enter_the_overlay_from_the_gateway_bridge(docker):

@@ -13,6 +13,7 @@ from netns.engines import IMAGE, RuntimeHost, find_skip_reason
 from netns.naming import build_with_musl
 from netns.naming import find_skip_reason as find_dns_skip_reason
 from netns.tools import wait_until
+from support.former_release import LAST_RELEASE
 from support.matrix import deep_only
 from support.view_failures import read_failed_lookups
 
@@ -26,6 +27,9 @@ def run_host(directory, is_current):
     """Yield a host with the network `mesh`, and with a name that Docker does not know."""
     with Site(directory) as site:
         host = site.bare_host(1, RuntimeHost)
+        host.install_last_release = (
+            f"{' '.join(site.unpack_release(LAST_RELEASE))} {COMMAND} install"
+        )
         if is_current:
             host.use_current_docker()
         program = build_with_musl(directory)
@@ -94,10 +98,13 @@ def test_short_name_that_only_docker_resolves_is_no_failed_look_up(host):
 
 
 def resolve_on_an_internal_network(host, offset, options=""):
+    """Resolve a name on an internal network, which only the last release creates."""
     drivers = "-d meshnet --ipam-driver meshnet"
     own = ip_address(host.call_api("report")["overlay_addresses"][0])
     subnet = ip_network((int(own) ^ offset, 24), strict=False)
+    host.check_output(host.install_last_release)
     host.check_output(f"docker network create {drivers} --internal --subnet {subnet} inner")
+    host.check_output(f"{COMMAND} install")
     printed = host.check_output("meshnet docker network inner").splitlines()[-1]
     assert ADDRESS in printed
     command = printed.replace("IMAGE", f"--rm {options} {IMAGE} /musl-getaddrinfo printer")

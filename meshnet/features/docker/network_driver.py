@@ -111,6 +111,11 @@ class NetworkDriver:
             raise ConfigError("replace --aux-address by: meshnet ipam claim reserved/NAME ADDRESS")
         self._check_options(request.get("Options") or {}, pools)
         network = parse_create_request(request)
+        if network.is_internal:
+            raise ConfigError(
+                "the meshnet driver does not support --internal, because it does not isolate "
+                "networks: use a network policy, or an internal bridge network on one host"
+            )
         overlay_mtu = self._node.mesh.config.mtu
         if network.mtu is not None and network.mtu > overlay_mtu:
             raise ConfigError(

@@ -113,6 +113,13 @@ class NetworkStore:
                 text = f"Docker network {network['Name']} has options without effect: {ignored}"
                 advice = "Recreate the network without them."
                 yield Trouble("docker-option-ignored", text, network["Name"], advice)
+            if network.get("Internal"):
+                text = (
+                    f"Docker network {network['Name']} is not isolated by --internal: other "
+                    "networks reach its containers, and their DNS queries are forwarded upstream"
+                )
+                advice = "Restrict them with a network policy, and recreate it without --internal."
+                yield Trouble("docker-option-ignored", text, f"{network['Name']}/internal", advice)
 
     async def put(self, id_: str, network: DockerNetwork | None) -> None:
         """Record a network, or delete its record if ``network`` is None."""
