@@ -82,19 +82,19 @@ def test_stopped_name_stays_reserved_on_a_new_host_and_after_a_restart_until_it_
     async def test():
         state = MemoryState()
         async with host(state=state) as one:
-            await one.run("a", "db", LIVE, network="Live")
-            await one.run("b", "db", TEST, network="test")
+            await one.run("a", "db", LIVE, project="Live")
+            await one.run("b", "db", TEST, project="test")
             assert await one.names.wait_for("db.test") == [TEST]
-            assert one.names.lookup("db", network="LIVE") == [LIVE]
+            assert one.names.lookup("db", project="LIVE") == [LIVE]
             await one.endpoints.remove("b")
         async with host(state=state.next_life()) as one, host(one) as other:
             assert await other.names.wait_for("db") == [LIVE]
-            assert one.names.lookup("db", network="test") == []
-            await until(lambda: not other.names.lookup("db", network="test"))
+            assert one.names.lookup("db", project="test") == []
+            await until(lambda: not other.names.lookup("db", project="test"))
             async with serve_api(one.mesh) as (features, look_up):
-                assert await look_up("db", network="test") == {"": "stopped"}
+                assert await look_up("db", project="test") == {"": "stopped"}
                 await respond(features.routes, Request("POST", "/v1/dns/remove", {"name": ["DB"]}))
-            assert await other.names.wait_for("db", network="test", timeout_s=30) == [LIVE]
+            assert await other.names.wait_for("db", project="test", timeout_s=30) == [LIVE]
 
     asyncio.run(test())
 
@@ -212,6 +212,20 @@ def test_scope_of_a_local_docker_container_is_unknown_until_it_is_described():
             await until(lambda: find_scope(OTHER.packed) == build_scope("", "live"))
             # The addresses of docker_gwbridge repeat on every host.
             assert other.names._index.find_scope(OTHER.packed) == MESH_WIDE
+
+    asyncio.run(test())
+
+
+@pytest.mark.parametrize("prefix", PLUGIN_PREFIXES)
+def test_plugins_container_without_a_host_name_has_all_its_networks(prefix):
+    async def test():
+        async with host() as one:
+            await one.run(f"{prefix}live/a/eth0", "app", LIVE, network="live")
+            await one.run(f"{prefix}test/a/eth1", "app", TEST, network="test")
+            await one.run(f"{prefix}other/b/eth0", "app", OTHER, network="other")
+            await one.names.wait_for("app.other")
+            scopes = [one.names._index.find_scope(each.packed) for each in (LIVE, TEST, OTHER)]
+            assert scopes == [*[build_scope("", "live", "test")] * 2, build_scope("", "other")]
 
     asyncio.run(test())
 

@@ -193,7 +193,7 @@ def predict(bridge):
                 } or {"255.255.255.255"}
         elif name == "broker.wiki.example":
             expected[client, name] = answers[on_mesh, "broker"]
-        elif not found and "mesh" not in joined:
+        elif name == "app.mesh":  # A qualified name resolves for every client.
             expected[client, name] = answers[on_mesh, name]
     return answers | expected
 

@@ -200,7 +200,7 @@ ACCEPT_DOMAINS: Setting[tuple[str, ...]] = Setting(
 UNSCOPED = Setting(
     "dns-unscoped",
     False,
-    "resolve names mesh-wide, instead of in the client's Compose project and network first",
+    "resolve names mesh-wide, instead of in the client's Compose project and on its networks",
 )
 MERGE_HOSTS = Setting(
     "dns-merge-hosts",

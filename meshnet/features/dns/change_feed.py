@@ -452,6 +452,9 @@ def _encode_record(
         "is_scope_pending": is_docker and not (entry.image and entry.network),
         "memberships": [[m.service, m.state == READY, m.ports] for m in entry.memberships],
     }
+    if is_local and entry.id.startswith(PLUGIN_PREFIXES):
+        # The id ends in CONTAINER/INTERFACE. CNI passes no host name that would relate the records.
+        optional["key"] = entry.id.split("/")[-2]
     optional = {key: value for key, value in optional.items() if value}
     if not (valid or optional) or not (entry.addresses or entry.kind == STOPPED):
         return None

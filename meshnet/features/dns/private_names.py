@@ -6,7 +6,7 @@ answers with the private address, because after NXDOMAIN the next search domain 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from meshnet.features.dns import LocalEndpoint
@@ -15,7 +15,7 @@ from meshnet.hostnames import Labels, split_labels
 AddressesByName = Mapping[Labels, list[bytes]]
 
 UNREACHABLE = [bytes([255] * 4)]
-"""The answer for a stopped container if, after NXDOMAIN, Docker would find a namesake on the mesh.
+"""The answer for a name if, after NXDOMAIN, Docker would find another project's on the mesh.
 
 A connection to the limited broadcast address fails immediately, and no container can acquire it.
 """
@@ -43,6 +43,11 @@ class PrivateNames:
                 self._containers[id_] = [LocalEndpoint(*each) for each in endpoints]
         containers = self._containers.values()
         self._clients = {a: own for own in containers for each in own for a in each.addresses}
+
+    def list_networks(self, addresses: Iterable[bytes]) -> list[str]:
+        """Return the user-defined networks of the container that has one of ``addresses``."""
+        endpoints = (each for address in addresses for each in self._clients.get(address.hex(), ()))
+        return [each.network for each in endpoints if each.addresses]
 
     def collect(self, client: bytes, is_overlay: Callable[[bytes], bool]) -> AddressesByName | None:
         """Return a client's private names, or None while those of a neighbour are unknown."""

@@ -64,6 +64,10 @@ def test_private_name_wins_only_for_the_members_of_its_network(index):
     assert resolve(index, "mail", APP) == [""]
 
 
+def test_tasks_of_a_private_name_need_no_domain(index):
+    assert resolve(index, "tasks", APP, WORKER, domain="db") == [DB, DB]
+
+
 def test_name_on_both_networks_lists_all_replicas_for_a_client_on_the_mesh(index):
     assert resolve(index, "app", APP, WORKER) == ["10.32.0.2 10.32.0.3", APP]
 

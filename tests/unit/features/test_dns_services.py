@@ -41,20 +41,20 @@ class Server:
         self.index.apply(parse_change(*change))
         self.zone.clear_cache()
 
-    def ask(self, name, type_="A", client=99, **options):
+    def ask(self, name, type_="A", client="", **options):
         name = name if name.endswith(".") else f"{name}.mesh.internal"
         message = dns.message.make_query(name, type_).to_wire()
-        response = self.zone.answer(message, client=f"10.32.0.{client}", **options)
+        response = self.zone.answer(message, client=client and f"10.32.0.{client}", **options)
         return dns.message.from_wire(response) if isinstance(response, bytes) else response
 
-    def read(self, name, type_="A", client=99):
+    def read(self, name, type_="A", client=""):
         """Return the records as text, or None for NXDOMAIN."""
         response = self.ask(name, type_, client)
         if response.rcode() == dns.rcode.NXDOMAIN:
             return None
         return sorted(str(record) for each in response.answer for record in each)
 
-    def resolve(self, name, client=99):
+    def resolve(self, name, client=""):
         """Return the last octets of a name's IPv4 addresses, or None for NXDOMAIN."""
         found = self.read(name, "A", client)
         return found and sorted(ip_address(each).packed[-1] for each in found)
@@ -238,6 +238,33 @@ def test_each_project_resolves_its_own_service_or_containers():
         assert server.read("_80._tcp.web", "SRV", 1) == ["0 1 80 web.shop.mesh.mesh.internal."]
         server.apply("listed", ["", service("//web", 200)])
     assert server.resolve("web") == [200]
+
+
+def test_service_resolves_only_on_its_network_unless_it_has_none():
+    server = Server(
+        service("live/shop/web", 201) | service("/shop/api", 202),
+        container("web", 1, "live/shop/web", project="shop", network="live"),
+        container("api", 2, "/shop/api", project="shop", network="live"),
+        container("proxy", 3, project="edge", network="live"),
+        container("app", 4, project="shop", network="test"),
+        container("app", 5, network="test"),
+    )
+    assert (server.resolve("web", 3), server.resolve("tasks.web", 3)) == ([201], [1])
+    for client in (4, 5):
+        for name in ("web", "tasks.web", "all.tasks.web", "10-32-0-1.tasks.web", "_80._tcp.web"):
+            assert server.read(name, "A", client) is server.read(name, "SRV", client) is None
+        assert (server.resolve("web.live", client), server.resolve("api", client)) == ([201], [202])
+
+
+def test_names_of_a_service_on_the_clients_network_need_no_domain():
+    server = Server(
+        service("live//web", 201) | service("live//idle", 202),
+        container("web", 1, "live//web", network="live"),
+    )
+    expected = {"web.live.": [201], "tasks.web.": [1], "tasks.web.live.": [1], "tasks.idle.": None}
+    assert {name: server.resolve(name, 1) for name in expected} == expected
+    for name in ("_80._tcp.web.", "_80._tcp.web.live."):
+        assert server.read(name, "SRV", 1) == ["0 1 80 web.live.mesh.internal."]
 
 
 def test_service_of_another_scope_replaces_only_the_containers_that_it_selects():
