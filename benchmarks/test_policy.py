@@ -26,7 +26,7 @@ from meshnet.features.policy.messages import PortFact, Reset, SettingsFact, Stat
 from meshnet.features.policy.service import run_enforcer
 from netns.attaching import AUTO, Site
 from netns.firewalls import set_br_netfilter
-from netns.policies import attach_labelled, find_enforcer, post_policy, start_hosts, wait_in_force
+from netns.policies import attach_labelled, post_policy, start_hosts, wait_in_force
 from netns.probes import TIMEOUT_S, Probe, Prober
 from netns.tools import find_skip_reason, in_namespace, list_listening_sockets, wait_until
 from processes import cpu_with_children_s, rss_mib
@@ -100,7 +100,7 @@ def test_a_change_is_in_force_on_ten_hosts_within_a_second(site):
             return time_until_verdict(prober, probes, apply, is_allowed=is_allowed)
 
         for _ in range(ROUNDS):
-            wait_until(lambda: not any(map(find_enforcer, hosts)), TIMEOUT_S, "no enforcer runs")
+            wait_in_force(hosts)
             prober.expect(allowed=probes)
             first_s.append(time_policy("81/udp", is_allowed=False))
             wait_in_force(hosts)

@@ -259,7 +259,7 @@ class TestDualStack(TestIpv4):
         cluster.apply(build_policy("web", "default", spec))
         try:
             for node in cluster.nodes:
-                wait_until(lambda n=node: "policy" in n.run("nft", "list", "tables"), "the rules")
+                wait_until(lambda n=node: "policy" in n.run("nft", "list tables inet"), "the rules")
             cluster.set_proxy_mode(mode)
             cluster.restart_proxy()
             # Only the new kube-proxy can have written the rules of these Services.

@@ -151,7 +151,9 @@ def test_the_cleanup_removes_everything_and_a_fresh_install_works(add_on, pods):
         node.run(program, "-P", "FORWARD", "DROP")
         wait_until(lambda n=node, p=program: "mesh" in n.run(p, "-S"), "the ACCEPT rules")
     cluster.apply(*STANDARD_POLICIES)
-    wait_until(lambda: "policy" in cluster.host("n1").run("nft", "list", "tables"), "the policies")
+    wait_until(
+        lambda: "policy" in cluster.host("n1").run("nft", "list tables inet"), "the policies"
+    )
     assert all(map(list_remains, cluster.nodes))
 
     cluster.kubectl("apply", f"--filename={CLEANUP}")

@@ -1,4 +1,4 @@
-"""Containers that use another endpoint's IP or MAC address, and addresses that fail over."""
+"""Unguarded containers that use another endpoint's address, and addresses that fail over."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from meshnet.core.switch.conflict_detector import DECISIVE_ROUNDS, PROBE_INTERVA
 from meshnet.linux.netns import get_netns_path
 from netns import tools
 from netns.attaching import Site
+from netns.policies import post_policy
 from netns.tools import mac_address, raw_socket, wait_until
 from support.matrix import deep_only
 
@@ -33,6 +34,7 @@ def hosts(request, tmp_path_factory):
             patch.setattr(tools, "NODE", (*limit, *tools.NODE))
             one, other = site.pair(*PATHS[request.param])
         one.address(), other.address()
+        post_policy(one, "guards = false")
         wait_until(lambda: [row["path"] for row in one.report()["connections"]] == [path], 30, path)
         yield site, one, other
 

@@ -35,6 +35,10 @@ def dump_network_state(namespace):
     return namespace.run("sh", "-c", lines).stdout
 
 
+def list_ipv4_rules(host):
+    return host.namespace.run("nft", "list ruleset ip").stdout
+
+
 def disable_forwarding(site):
     namespace = site.underlay.hosts[0]
     namespace.run("sh", "-c", "echo 0 > /proc/sys/net/ipv4/ip_forward")
@@ -73,7 +77,7 @@ def test_egress_allows_no_ingress_and_is_restored_after_a_ruleset_flush(two):
     outside.ip(f"route add {web.address} via {Underlay.ipv4(1)}")
     assert not pings(outside, web.address)
     one.namespace.nft("flush ruleset")
-    wait_until(lambda: web.address in dump_network_state(one.namespace), 10, "the rules")
+    wait_until(lambda: web.address in list_ipv4_rules(one), 10, "the rules")
     assert not pings(outside, web.address)
     outside.ip(f"route del {web.address}")
     assert web.reaches(EXTERNAL)
@@ -85,7 +89,7 @@ def test_container_keeps_its_existing_default_route(two):
     web.ip("link add eth0 type veth", "link set eth0 up", "route add default dev eth0")
     one.attach(web)
     assert "ethmesh" not in web.run("ip", "route", "show", "default").stdout
-    assert web.address not in dump_network_state(one.namespace)
+    assert web.address not in list_ipv4_rules(one)
 
 
 def test_arp_and_nd_for_remote_endpoints_are_proxied_locally(two):

@@ -77,7 +77,7 @@ def test_two_hosts_install_join_reconfigure_and_uninstall(bare_hosts: list[BareH
     first.check_output("""echo '[all]\nselect = "kind=host"\naccept = []' > /run/policy.toml""")
     first.run("meshnet policy apply /run/policy.toml; rm /run/policy.toml")
     for host in bare_hosts:
-        wait_until(lambda h=host: "policy" in h.check_output("nft list tables"), 45, "the rules")
+        wait_until(lambda h=host: "policy" in h.check_output("nft list tables inet"), 45, "rules")
 
     # /opt/meshnet/repair installs this wheel for a new Python, so it must match the installed code.
     new = "/run/another"

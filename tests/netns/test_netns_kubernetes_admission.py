@@ -64,7 +64,7 @@ class OneNode:
         wait_until(lambda: condition(get_watch()), TIMEOUT_S, f"the watch of {resource}")
 
     def has_rules(self):
-        return "meshnet_policy" in self.host.namespace.run("nft", "list", "tables").stdout
+        return "inet meshnet_policy" in self.host.namespace.run("nft", "list", "tables").stdout
 
 
 @pytest.fixture
@@ -147,7 +147,7 @@ def test_enforcement_starts_with_the_permission_and_ends_with_the_option(cluster
     prober.expect(allowed=probes)
     wait_until(lambda: not cluster.has_rules(), TIMEOUT_S, "the removal of the rules")
     prober.check(allowed=list_probes(web, cluster.add("new")))
-    wait_until(lambda: not find_enforcer(cluster.host), TIMEOUT_S, "the enforcer's exit")
+    assert cluster.host.report()["policy"]["guarded"] == 0
 
 
 def test_a_first_policy_finds_a_running_enforcer_which_outlasts_the_last_policy(cluster):

@@ -204,9 +204,9 @@ def test_no_forbidden_datagram_passes_while_processes_stop_and_start(site):
 
 def test_last_policy_leaves_no_table_process_or_option_even_after_a_restart(site):
     setup = Setup(site)
-    assert setup.list_policy_tables() + setup.list_enforcers() == []
     for is_restarted in (False, True):
-        setup.enforce()
+        apply_policy(setup.host, "guards = false\n" + POLICY)
+        setup.expect_enforced()
         assert len(setup.read_link_options()) == 3
         if is_restarted:
             setup.host.stop(signal.SIGKILL)
@@ -220,7 +220,7 @@ def test_the_report_has_its_policy_section_while_the_enforcer_stops(site):
     setup = Setup(site)
     setup.enforce()
     with ThreadPoolExecutor() as pool:
-        removal = pool.submit(post_policy, setup.host, "")
+        removal = pool.submit(post_policy, setup.host, "guards = false")
         while not removal.done() or setup.list_enforcers():
             assert "pid" in setup.host.report()["policy"]
         removal.result()

@@ -182,7 +182,7 @@ def test_no_forged_frame_passes_with_a_policy_and_each_passes_without(site, data
         shop.apply(POLICY)
         shop.assert_none_arrives(sender, shop.db, builders)
 
-    shop.apply("")
+    shop.apply("guards = false")
     for target in (shop.db, shop.open):
         shop.assert_delivered(target, *shop.all_builders)
     for number in (0, 1):
@@ -202,7 +202,7 @@ def test_the_guards_work_without_a_policy(site, switch):
 
 def test_an_audited_policy_brings_no_guards(site):
     shop = Shop(site)
-    shop.apply(POLICY + "audit = true")
+    shop.apply("guards = false" + POLICY + "audit = true")
     with Prober() as prober:
         prober.check(allowed=[p for each in shop.senders for p in list_probes(each, shop.db)])
     shop.assert_delivered(shop.db, *shop.all_builders)

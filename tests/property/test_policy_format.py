@@ -59,9 +59,10 @@ def test_a_policy_round_trips(name, spec):
     assert records.parse_policy_spec(records.pack_policy(spec)) == (spec, True)
 
 
-@given(st.booleans(), words, labels)
-def test_the_guards_round_trip(is_forced, name, more):
-    spec = GuardsSpec(is_forced, (build_terms([("name", name), *more.items()]),))
+@given(st.sampled_from([None, True, False]), words, labels)
+def test_the_guards_round_trip(guards, name, more):
+    unguarded = (build_terms([("name", name), *more.items()]),)
+    spec = GuardsSpec(guards is True, unguarded, is_off=guards is False)
     file = parse_file(join_blocks([format_entry(*each) for each in spec.build_table().items()]))
-    assert (bool(file.guards), file.unguarded) == spec
+    assert (file.guards, file.unguarded) == (guards, unguarded)
     assert records.parse_guards_spec(records.pack_guards(spec)) == spec

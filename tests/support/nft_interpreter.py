@@ -16,7 +16,7 @@ from meshnet.linux.firewall.incremental.model import TableModel
 from meshnet.linux.firewall.tables import format_fields
 
 _FIELD = (
-    r"(?:ct original ip6? \w+|fib saddr \. iif oif|fib \w+ \w+|arp saddr \w+|@th,\d+,\d+"
+    r"(?:ct original ip6? \w+|fib saddr \. iif oif|fib \w+ \w+|arp saddr \w+|@(?:th|ll),\d+,\d+"
     r"|[io]ifname|iif|(?:ip6?|tcp|udp|th|ct|meta|ether|icmp|icmpv6) \w+)"
 )
 _KEY = rf"{_FIELD}(?: \. {_FIELD})*"
@@ -33,7 +33,7 @@ _STATEMENTS = {
 }
 _NUMBERS = {"icmp": 1, "igmp": 2, "tcp": 6, "udp": 17, "icmpv6": 58, "sctp": 132}
 _NUMBERS |= {"syn": 2, "rst": 4, "ack": 16, "filter": 0, "srcnat": 100}
-# The kernel pads each field of a key to a multiple of 4 bytes. These types take more than 4.
+# The kernel pads each field of a concatenation to a multiple of 4 bytes. These take more than 4.
 _FIELD_BYTES = {"ether_addr": 8, "ifname": 16, "ipv6_addr": 16, "raw128": 16}
 
 
@@ -97,7 +97,8 @@ def _parse_choices(text):
 
 @cache
 def _parse_element(types, packed):
-    assert len(packed) == sum(_FIELD_BYTES.get(each, 4) for each in types), (types, packed)
+    size = 6 if types == ("ether_addr",) else sum(_FIELD_BYTES.get(each, 4) for each in types)
+    assert len(packed) == size, (types, packed)
     return tuple(map(parse_value, format_fields(types, packed).split(" . ")))
 
 

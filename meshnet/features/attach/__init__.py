@@ -5,8 +5,9 @@ creates the veth pair and configures its container end (`meshnet.containers`). T
 allocates the addresses (`api`), and then tracks the bridge ports (`ports`, `reconciler`).
 
 - Offers: `provide_attach_hooks`, to delay, refuse or observe attachments; `provide_ports`, the
-  table of the containers' bridge ports; `provide_runtime_watcher`, for runtimes' descriptions;
-  `attach` and `choose_dns_server`, for a driver in the node; and ``POST /v1/attach``, for a plugin.
+  table of the containers' bridge ports, and `has_ports`; `provide_runtime_watcher`, for runtimes'
+  descriptions; `attach` and `choose_dns_server`, for a driver in the node; and ``POST /v1/attach``,
+  for a plugin.
 - Needs: `dns` for the containers' DNS server; `endpoints` for their records; `firewall` for their
   rules; `ipam` for their addresses.
 """
@@ -58,6 +59,11 @@ class Port(NamedTuple):
 
     link: Link
     attachment: Attachment
+
+    @property
+    def is_guarded(self) -> bool:
+        """True if the port has a guard of either kind, for which the enforcer sets this mask."""
+        return bool(self.link.group_fwd_mask)
 
 
 class Preview(NamedTuple):
@@ -130,6 +136,12 @@ def provide_ports(node: Node) -> AbstractAsyncContextManager[Ports]:
     return open_ports(node)
 
 
+def has_ports(node: Node) -> bool:
+    """Return True if the node's table of ports is open, and lists a container."""
+    ports = node.shared(provide_ports).running
+    return ports is not None and bool(ports.attached)
+
+
 @asynccontextmanager
 async def provide_runtime_watcher(node: Node) -> AsyncIterator[RuntimeWatcher]:
     """Share the watcher of Docker's and podman's containers between features."""
@@ -156,17 +168,17 @@ async def provide_runtime_watcher(node: Node) -> AsyncIterator[RuntimeWatcher]:
 
 @asynccontextmanager
 async def _run(node: Node) -> AsyncIterator[Parts]:
-    shared, has_ports = node.shared(provide_ports), _has_ports(node)
+    shared, has_earlier_ports = node.shared(provide_ports), _has_earlier_ports(node)
     watcher = node.shared(provide_runtime_watcher)
-    if has_ports:
+    if has_earlier_ports:
         (await node.shared(provide_firewall).start()).expect(FEATURE.name)
 
     async def work() -> None:
-        if not has_ports:
+        if not has_earlier_ports:
             await node.shared(service_of).started()
         from meshnet.features.attach.reconciler import PortReconciler
 
-        if has_ports:
+        if has_earlier_ports:
             await watcher.start()
         await PortReconciler(node, await shared.start()).run()
 
@@ -174,7 +186,7 @@ async def _run(node: Node) -> AsyncIterator[Parts]:
     yield Parts(routes=dict.fromkeys(_ROUTES, handle), work=work())
 
 
-def _has_ports(node: Node) -> bool:
+def _has_earlier_ports(node: Node) -> bool:
     """Return True if containers from an earlier run are attached, even if the state is lost."""
     if node.mesh.port is None or node.mesh.port.name == node.mesh.interface:
         return False

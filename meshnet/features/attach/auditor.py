@@ -19,7 +19,7 @@ from meshnet.aio import clock
 from meshnet.aio.tasks import iter_cooperatively
 from meshnet.errors import MeshError
 from meshnet.features.attach.ports import Ports
-from meshnet.features.endpoints import Entry
+from meshnet.features.endpoints import Entry, decode_header
 from meshnet.features.ipam import to_record_id
 from meshnet.ids import Address, PeerName
 from meshnet.linux import links
@@ -139,11 +139,22 @@ class AddressAuditor:
         # A runtime for virtual machines may have moved the MAC and IP addresses to its guest.
         if interface.addresses.isdisjoint(each.ip for each in port.attachment.addresses):
             return
+        # A guard lets a port use the MAC address in its alias.
+        if port.is_guarded and self._is_mac_listed(interface.mac):
+            return
         with contextlib.suppress(MeshError):  # The container is being attached or has exited.
             async with self._ports.updating(name, port.attachment) as current:
                 if current.mac == port.attachment.mac:
                     alias = pack_alias(current.replaced(mac=interface.mac))
                     await asyncio.to_thread(links.set_link, port.link.index, alias=alias)
+
+    def _is_mac_listed(self, mac: bytes) -> bool:
+        """Return True if the record of a reachable endpoint has this MAC address."""
+        mesh, table = self._ports.mesh, self._ports.endpoints.table
+        hosts = mesh.name, *mesh.connected_peers()
+        slots = (slot for host in hosts for slot in table.slots_of(host).values())
+        candidates = (slot for slot in slots if mac in slot)  # Decoding all would delay frames.
+        return any(each.mac == mac for each in filter(None, map(decode_header, candidates)))
 
     def _troubles(self) -> Iterator[Trouble]:
         used = {name: set(addresses) for name, addresses in self._configured.items()}
@@ -157,11 +168,13 @@ class AddressAuditor:
                 if (owner := self._find_owner(name, address)) is not None
             ]
             if owners:
-                label = self._ports.get_display_name(self._ports.attached[name].attachment.id)
+                port = self._ports.attached[name]
+                label = self._ports.get_display_name(port.attachment.id)
                 text = f"container {label} uses {', and '.join(owners)}"
                 if len(addresses) > _MAX_NAMED:
                     text += f", and {len(addresses) - _MAX_NAMED} more"
-                advice = "It can intercept that traffic. Remove the address from it, or stop it. "
+                advice = "" if port.is_guarded else "It can intercept that traffic. "
+                advice += "Remove the address from it, or stop it. "
                 advice += "Drop its capabilities NET_ADMIN and NET_RAW unless it needs them."
                 yield Trouble("address-spoofed", text, name, advice)
 

@@ -21,6 +21,13 @@ class SettingsUpdate(Value):
     value: SettingsFact
 
 
+class DefaultGuardsUpdate(Value):
+    """Whether the host needs the default guards. The key is empty."""
+
+    key: str
+    value: bool | None
+
+
 class NativeUpdate(Value):
     """A key of the channel ``policies``, and its value decoded as Latin-1."""
 
@@ -94,10 +101,12 @@ class NamespaceUpdate(Value):
 WorkloadUpdate = (
     HostUpdate | LossUpdate | EndpointUpdate | PortUpdate | NodeUpdate | PodUpdate | NamespaceUpdate
 )
-Update = SettingsUpdate | BindingUpdate | NativeUpdate | NetworkPolicyUpdate | WorkloadUpdate
+_SettingUpdate = SettingsUpdate | DefaultGuardsUpdate | BindingUpdate
+Update = _SettingUpdate | NativeUpdate | NetworkPolicyUpdate | WorkloadUpdate
 
 _TYPES: dict[str, type[Update]] = {
     messages.SETTINGS: SettingsUpdate,
+    messages.DEFAULT_GUARDS: DefaultGuardsUpdate,
     messages.NATIVE: NativeUpdate,
     policy.NETWORK_POLICY: NetworkPolicyUpdate,
     messages.BINDING: BindingUpdate,

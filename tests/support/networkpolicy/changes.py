@@ -48,6 +48,7 @@ def _generate_endpoint(node: int, slot: int, rng: Random) -> str:
     entry = Entry(
         _IDS[slot],
         "container" if slot else "host",
+        mac=bytes((2, 0, 0, 0, rng.randrange(2), slot)) * (rng.random() < 0.8),
         addresses=tuple(map(ip_address, _generate_addresses(node, slot, rng))),
         names=(rng.choice(("web", "db")),),
         labels=tuple(labels.items()),
@@ -114,6 +115,7 @@ def _list_generators() -> dict[tuple[str, str], Callable[[Random], object]]:
     found = {
         (messages.SETTINGS, ""): _generate_settings,
         (messages.NATIVE, GUARDS_KEY): _generate_guards,
+        (messages.DEFAULT_GUARDS, ""): lambda rng: rng.random() < 0.8,
     }
     found |= {(messages.NATIVE, name): _generate_native_policy for name in "abc"}
     for name in ("x/a", "x/b", "y/a", "y/b"):

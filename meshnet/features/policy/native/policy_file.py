@@ -154,7 +154,8 @@ def _read_unguarded(value: object) -> tuple[Terms, ...]:
             cause = f"an image can set any label, so add name=, host= or network= to {text!r}"
             raise _InvalidValueError((UNGUARDED, index), f"{UNGUARDED}: {cause}")
         parsed.append(terms)
-    _check_size((UNGUARDED,), pack_guards(GuardsSpec(False, tuple(parsed))), "use broader ones")
+    largest = pack_guards(GuardsSpec(unguarded=tuple(parsed), is_off=True))
+    _check_size((UNGUARDED,), largest, "use broader ones")
     return tuple(dict.fromkeys(parsed))
 
 

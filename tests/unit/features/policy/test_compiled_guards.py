@@ -192,3 +192,80 @@ def test_host_that_cannot_filter_blocks_its_isolated_containers_even_if_exempt(h
 def test_link_local_address_is_the_modified_eui_64():
     derived = derive_link_local(bytes.fromhex("3456789abcde"))
     assert derived == ip_address("fe80::3656:78ff:fe9a:bcde").packed
+
+
+class TestDefaultGuards:
+    REMOTE_MAC = mac(4).hex(":")
+
+    @pytest.fixture
+    def host(self):
+        host = CompiledHost()
+        host.change("db", mac=mac(2))
+        host.change("api", mac=mac(4))
+        host.compile(settings=Guards(wants_default=True))
+        return host
+
+    @staticmethod
+    def claim_as_web(host):
+        return send(host, build_arp("10.32.0.4") | {"ether saddr": OTHER_MAC}, "vethweb")
+
+    @pytest.mark.parametrize(
+        "frame",
+        [
+            build_ip("10.32.0.2") | {"ether saddr": REMOTE_MAC},
+            build_arp("10.32.0.4"),
+            build_icmpv6("nd-neighbor-advert", "fd00::4"),
+            build_icmpv6("nd-neighbor-solicit") | {"ip6 saddr": "fd00::4"},
+            build_icmpv6("nd-router-solicit") | {"ip6 saddr": "fd00::4"},
+            build_icmpv6("nd-router-advert"),
+            {"ether type": 0x8100, "@ll,112,16": 0xE000},
+        ],
+    )
+    def test_claims_and_router_advertisements_are_dropped_unless_exempt(self, host, frame):
+        assert (send(host, frame), send(host, frame, "tap")) == (FORGED, "accept")
+        host.compile(settings=Guards(exempt=(build_selector(name="db"),), wants_default=True))
+        assert send(host, frame) == "accept"
+
+    @pytest.mark.parametrize(
+        "frame",
+        [
+            build_arp("10.32.0.2"),
+            build_icmpv6("nd-neighbor-advert"),
+            build_icmpv6("nd-neighbor-solicit", "fd00::4"),
+            build_ip("10.32.0.4"),
+            build_ip("fd00::4"),
+            build_arp("0.0.0.0"),
+            build_arp("10.32.0.99") | {"ether saddr": "00:00:5e:00:01:07"},
+            build_icmpv6("nd-neighbor-advert", "fd00::99"),
+            build_arp("10.32.0.5"),  # Its record has no MAC address.
+            {"ether type": 0x8100, "@ll,112,16": 7},
+            {"ether type": 0x88B5},
+        ],
+    )
+    def test_own_routed_and_virtual_addresses_pass(self, host, frame):
+        assert send(host, frame) == deliver(host, frame) == "accept"
+
+    def test_of_the_link_local_groups_only_bpdus_cross_the_bridge(self, host):
+        frames = ({"ether daddr": f"01:80:c2:00:00:{last}"} for last in ("00", "0e"))
+        assert [send(host, each) for each in frames] == ["accept", UNDELIVERABLE]
+
+    def test_address_is_protected_while_it_is_held_but_never_from_another_holder(self, host):
+        claim = build_arp("10.32.0.4")
+        host.change("db", addresses=(ip_address("10.32.0.4").packed,), mac=mac(2))
+        assert (send(host, claim), self.claim_as_web(host)) == ("accept", FORGED)
+        host.compiler.put_workload("api", None)
+        host.compile()
+        assert self.claim_as_web(host) == FORGED
+        host.change("db", mac=mac(2))
+        assert self.claim_as_web(host) == "accept"
+
+    def test_strict_guards_replace_them_and_both_accept_a_siblings_address(self, host):
+        host.change("db", siblings=(ip_address("10.32.0.4").packed,), mac=mac(2))
+        assert send(host, build_arp("10.32.0.4")) == "accept"
+        host.isolate("web", "ingress")
+        assert send(host, build_arp("10.32.0.4")) == send(host, build_ip("10.32.0.4")) == "accept"
+        assert send(host, build_ip("10.32.0.99")) == FORGED
+        assert not host.compiler.guards.list_elements("held4")
+        host.isolate("web", "ingress", is_audit=True)
+        assert send(host, build_ip("10.32.0.99")) == "accept"
+        assert self.claim_as_web(host) == FORGED

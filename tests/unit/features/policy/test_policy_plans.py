@@ -46,6 +46,19 @@ def test_each_top_level_key_stays_until_it_is_named_or_pruned():
     ]
 
 
+def test_only_an_explicit_false_ends_the_default_guards():
+    def is_off(records):
+        return decode_records(records).guards.is_off
+
+    off = apply("guards = false")
+    assert is_off(off)
+    assert is_off(apply('unguarded = ["name=r"]', off))
+    assert not is_off(apply("guards = true", off))
+    assert not is_off({"/guards": b'{"guards":false,"unguarded":[{"name":"r"}]}'})
+    assert apply("", off, prune=True) == execute(off, plan_removal(off, ["guards"])) == {}
+    assert len(plan_apply({}, parse_file("guards = false"), prune=False).warnings) == 1
+
+
 def test_the_author_is_warned_when_a_policy_decides_about_the_guards():
     def count_warnings(text, records):
         return len(plan_apply(records, parse_file(text), prune=False).warnings)
