@@ -95,8 +95,9 @@ def test_forwarding_host_admits_only_replies_and_local_dns_queries(site):
     assert delivers(local, namespace, one.address(), 53)
     assert not delivers(outside, namespace, one.address(), 53)
     # The operator's own routing out of the overlay needs no NAT.
-    other.namespace.ip(f"route add 10.88.0.0/24 via {one.address()}")
-    assert call(other.namespace, local, local.address) == other.address()
+    lan = add_network(site, namespace, "lan", "172.31.0", is_bridge=False)
+    other.namespace.ip(f"route add 172.31.0.0/24 via {one.address()}")
+    assert call(other.namespace, lan, lan.address) == other.address()
 
     # A forged source does not make a packet part of a connection within the overlay.
     with udp_socket(web, web.address, 7001) as inner:
@@ -109,6 +110,48 @@ def test_forwarding_host_admits_only_replies_and_local_dns_queries(site):
         server.settimeout(0.5)
         with pytest.raises(TimeoutError):
             server.recv(100)
+
+
+def test_forwarding_host_closes_its_container_bridges_until_they_are_exposed(site):
+    namespace, settings = site.underlay.hosts[0], site.directory / "settings.toml"
+    set_sysctls(namespace, f"{FORWARDING}=1", "net.ipv6.conf.all.forwarding=1")
+    guest = add_network(site, namespace, "podman0", "10.88.0", is_bridge=True)
+    namespace.ip("addr add fd88::1/64 dev podman0 nodad", "route add 10.89.0.0/24 via 10.88.0.2")
+    guest.ip("addr add fd88::2/64 dev eth0 nodad", "route add default via fd88::1")
+    guest.ip("addr add 10.89.0.2/32 dev eth0")  # The guest is the router of this network.
+    settings.write_text("")
+    one, other = site.host(1, *AUTO, "--config", str(settings)), site.host(2, *AUTO, target=1)
+    web, client = one.attach(site.box(), names=["web"]), other.namespace
+    ipv6 = next(each for each in one.report()["overlay_addresses"] if each.startswith("fd"))
+    routers = {guest.address: one.address(), "10.89.0.2": one.address(), "fd88::2": ipv6}
+    client.ip(*(f"route add {each} via {router}" for each, router in routers.items()))
+    wait_until(lambda: all(tools.pings(client, each) for each in routers.values()), 30, "a path")
+
+    def diagnose(source, address):
+        port = f"[{address}]:7000" if ":" in address else f"{address}:7000"
+        report = other.call_api("GET", "diagnose", source=source, destination=port, timeout_s=30)
+        return next(row for row in report["checks"] if row["check"] == "firewall")
+
+    for address in routers:
+        assert not delivers(client, guest, address)
+        finding = diagnose("host-2", address)
+        assert (finding["status"], finding["cause"]) == ("failed", "bridge-isolated")
+        assert f"--expose-to {address} " in finding["remedy"]
+    assert not delivers(client, guest, guest.address, source=Underlay.ipv4(2))
+    assert not delivers(web, guest, guest.address)
+    assert one.report()["firewall"]["dropped"]["outbound"] == 5
+    assert diagnose("web", guest.address)["cause"] == "bridge-isolated"
+    assert call(namespace, guest, guest.address)
+    assert diagnose("host-1", guest.address)["status"] == "ok"
+    chain = "type nat hook prerouting priority dstnat; tcp dport 80 dnat to 10.88.0.2:7000"
+    namespace.nft(f"table ip own {{ chain published {{ {chain}; }}; }}\n")
+    assert call(client, guest, guest.address, via=(one.address(), 80))
+
+    settings.write_text(f"expose-to = {list(routers)}\n")
+    assert one.run_cli("reload").returncode == 0
+    for address in routers:
+        assert call(client, guest, address)
+        assert diagnose("host-2", address)["status"] == "ok"
 
 
 def test_no_isolation_admits_the_lan_but_opens_no_forwarding_for_it(site):

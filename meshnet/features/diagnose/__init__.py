@@ -5,9 +5,9 @@ The queried node resolves both ends (`resolver`), asks their hosts what only the
 
 - Offers: nothing to other features.
 - Needs: `attach` for the local ports; `dns` for name resolution; `endpoints` for the workloads;
-  `ipam` for the allocation ids; `kubernetes` for the cluster's Services; `policy` for verdicts
-  and port guards; `routes` for gateways; `services` for VIPs and backends; `view` for
-  listeners and recorded failures.
+  `firewall` for the isolation rules; `ipam` for the allocation ids; `kubernetes` for the cluster's
+  Services; `policy` for verdicts and port guards; `routes` for gateways; `services` for VIPs and
+  backends; `view` for listeners and recorded failures.
 """
 
 from __future__ import annotations

@@ -22,7 +22,7 @@ from meshnet.features.diagnose.model import (
     parse_destination,
 )
 from meshnet.features.diagnose.resolver import Resolver
-from meshnet.features.diagnose.routes import check_routes
+from meshnet.features.diagnose.routes import check_isolation, check_routes
 from meshnet.features.policy import FlowJudge, Member
 from meshnet.http.messages import BAD_REQUEST, Refused, Request
 from meshnet.ids import POLICIES, PeerName
@@ -93,6 +93,7 @@ async def _diagnose(node: Node, source: str, destination: str, timeout_s: float)
         findings["policy"] += await _test_policy(node, evidence, parsed.port, timeout_s)
         findings["policy"] += checks.check_guards(evidence)
         findings["firewall"] += checks.check_firewalls(evidence)
+        findings["firewall"] += await check_isolation(node, evidence, resolver, timeout_s)
         for check, finding in await check_routes(node, evidence, timeout_s):
             findings[check].append(finding)
         if resolution.is_balanced:

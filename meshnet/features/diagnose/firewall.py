@@ -7,10 +7,15 @@ from ipaddress import ip_address
 
 from meshnet.aio.mesh import Mesh
 from meshnet.errors import DeliveryError, MeshError, reason_of
+from meshnet.feature import Node
 from meshnet.features.diagnose.rpc import TO_HOST, Flow, Trace
+from meshnet.features.firewall import provide_firewall
+from meshnet.ids import Address
 from meshnet.linux.firewall import inspection, iptables
 from meshnet.linux.firewall.trace import Probe, trace_probes
-from meshnet.linux.links import find_link
+from meshnet.linux.links import find_link, find_link_by_index
+from meshnet.linux.netlink import parse_u32
+from meshnet.linux.routing.routes import lookup_route
 
 
 def trace_flows(mesh: Mesh, flows: Sequence[Flow]) -> tuple[Trace, ...] | None:
@@ -45,6 +50,35 @@ def trace_flows(mesh: Mesh, flows: Sequence[Flow]) -> tuple[Trace, ...] | None:
         for flow, fate in zip(probes, fates, strict=True)
     }
     return tuple(traces.get(flow, passed) for flow in flows)
+
+
+def inspect_routes(
+    node: Node, outside: Sequence[Address]
+) -> tuple[dict[str, str], tuple[str, ...]]:
+    """Return the `HostState.next_hops` and the `HostState.isolated` of outside addresses."""
+    next_hops, isolated = {}, []
+    for address in outside:
+        index, next_hop, *_ = lookup_route(str(address), 0) or (None, None)
+        if next_hop:
+            next_hops[str(address)] = str(ip_address(next_hop))
+        if index and _is_isolated(node, address, parse_u32(index)):
+            isolated.append(str(address))
+    return next_hops, tuple(isolated)
+
+
+def _is_isolated(node: Node, address: Address, index: int) -> bool:
+    """Return True if the node drops the overlay's packets for ``address`` on the device ``index``.
+
+    A probe cannot show that, because it ends before the postrouting hook.
+    """
+    service = node.shared(provide_firewall).running
+    if service is None or service.outcome is None or (host := service.interfaces) is None:
+        return False
+    boundary, device = service.outcome.boundaries[address.version], find_link_by_index(index)
+    if device is None or device.kind != "bridge" or not boundary.guards_bridges:
+        return False
+    is_exempt = any(address in each for each in boundary.list_bridge_exemptions(host))
+    return not is_exempt and device.name not in (host.overlay.name, *host.uplinks.bridges)
 
 
 def _build_probe(flow: Flow, host_mac: bytes) -> Probe:

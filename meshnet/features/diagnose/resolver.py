@@ -104,7 +104,8 @@ class Resolver:
             if workload.is_reachable or address not in self._by_address:
                 self._by_address[address] = workload
 
-    def _find_owners(self, addresses: Iterable[Address]) -> list[Workload]:
+    def find_owners(self, addresses: Iterable[Address]) -> list[Workload]:
+        """Return the workloads that have any of the overlay ``addresses``."""
         return list(dict.fromkeys(filter(None, map(self._by_address.get, addresses))))
 
     def is_unused(self, address: Address) -> bool:
@@ -140,7 +141,7 @@ class Resolver:
     async def _match_workloads(self, name: str) -> list[Workload]:
         """Return the workloads that an address, a selector, or a name without a domain denotes."""
         if (address := parse_address(name)) is not None:
-            return self._find_owners([address])
+            return self.find_owners([address])
         # An address would not identify a workload, as that of a dead host may have been reused.
         members = {(each.peer, each.addresses) for each in self._directory.match(name)}
         matches, pods = [], []
@@ -318,7 +319,7 @@ class Resolver:
             result.add("name", Finding("ok", f"{name} resolves to {answers}"))
         if keys:
             return result
-        for workload in self._find_owners(served):
+        for workload in self.find_owners(served):
             addresses = tuple(each for each in workload.entry.addresses if each in served)
             result.targets.append(Target(workload, addresses, destination.port))
         result.outside = [Outside(a, destination.port) for a in served if a not in self._by_address]

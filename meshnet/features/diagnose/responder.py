@@ -19,7 +19,7 @@ from meshnet.errors import DeliveryError, reason_of
 from meshnet.feature import Node
 from meshnet.features.attach import provide_ports
 from meshnet.features.diagnose import rpc
-from meshnet.features.diagnose.firewall import trace_flows
+from meshnet.features.diagnose.firewall import inspect_routes, trace_flows
 from meshnet.features.diagnose.model import parse_address
 from meshnet.features.diagnose.rpc import PathState, ServiceRequest, ServiceResponse
 from meshnet.features.dns import DOMAIN, PrivateNames, get_local_containers
@@ -129,6 +129,7 @@ async def _inspect(node: Node, request: rpc.InspectRequest) -> rpc.HostState:
         not any(r.state == "active" and ":" in r.prefix for r in routes.values())
         or is_ipv6_enabled(),
         *await asyncio.to_thread(_check_overlay_routes, mesh.interface, request.remotes),
+        *await asyncio.to_thread(inspect_routes, node, outside),
     )
 
 

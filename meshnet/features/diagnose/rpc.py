@@ -135,6 +135,8 @@ class HostState(Value):
     ``private_clients`` are the ids of the endpoints that have the name on a private network.
     ``routes`` maps each requested outside address to its subnet route, if it has one.
     ``unrouted`` are the requested remotes outside its routes to the overlay, such as ``networks``.
+    ``next_hops`` maps outside addresses to their routers. ``isolated`` are the outside addresses on
+    the host's container bridges that it closes to the overlay.
     """
 
     mtu: int
@@ -151,6 +153,8 @@ class HostState(Value):
     forwards_ipv6: bool = True
     unrouted: tuple[str, ...] = ()
     networks: tuple[str, ...] = ()
+    next_hops: dict[str, str] | None = None
+    isolated: tuple[str, ...] = ()
 
 
 class ServiceRequest(Value):

@@ -29,6 +29,7 @@ from meshnet.linux.firewall.interfaces import Interfaces
 from meshnet.linux.firewall.isolation_rules import (
     ISOLATION,
     NAT,
+    Boundary,
     Policy,
     Routing,
     build_forwarding_table,
@@ -68,6 +69,7 @@ class Outcome(Value):
     individually. ``br_netfilter_error`` says why br_netfilter is needed but not in force.
     ``has_br_netfilter`` says whether that module was loaded, and is None if no feature needs it.
     ``has_egress`` says whether the host is the default gateway of containers or pods.
+    ``boundaries`` has the isolation rules' plan for each IP version.
     """
 
     table_errors: dict[TableId, str]
@@ -77,6 +79,7 @@ class Outcome(Value):
     has_br_netfilter: bool | None = None
     lacks_ipv6_forwarding: bool = False
     has_egress: bool = False
+    boundaries: Mapping[int, Boundary] = {}
 
 
 class HostFirewall:
@@ -99,6 +102,7 @@ class HostFirewall:
         self._replaces_rp_filter = False
         self._forwarding_devices: list[str] = []
         self._forwarding_devices_expiry = 0.0
+        self._boundaries: dict[int, Boundary] = {}
         self._is_removed = False
 
     def apply(
@@ -231,6 +235,7 @@ class HostFirewall:
             *(br_netfilter_error, self._br_netfilter.has_module),
             policy.routes_ipv6 and is_routing[6] and not forwarding.is_ipv6_enabled(),
             has_egress=any(masqueraded.values()) or routes_services,
+            boundaries=self._boundaries.copy(),
         )
 
     def _close_unneeded(
@@ -275,6 +280,7 @@ class HostFirewall:
             is_exempted = any(each.version == version for each in exempting)
             routing = Routing(is_needed, is_by_node, is_exempted, filters_bridge[version])
             boundary = plan_boundary(version, host, policy, survey, routing)
+            self._boundaries[version] = boundary
             yield from build_isolation_tables(host, boundary, vip_ranges, masqueraded[version])
         # Kubernetes has such rules of its own, and guests on an external bridge may route via this
         # host. The kernel lets no user namespace change a packet's DSCP.
