@@ -226,6 +226,37 @@ def test_ping_is_exempt_unless_it_is_filtered(host, subject, direction):
     assert not passes("echo-request")
 
 
+def send_ping(host, source, destination, **fields):
+    icmp = "icmp" if host.version == 4 else "icmpv6"
+    return host.trace(source, destination, icmp, fields={f"{icmp} type": "echo-request"} | fields)
+
+
+@each_subject
+def test_ping_leaves_the_overlay_only_by_a_rule_without_ports(host, subject):
+    """The interface is the overlay's, as with a subnet route or a gateway on another host."""
+    assert send_ping(host, subject, "outside").is_accepted
+    host.isolate(subject, "egress", allow(None, "80"))
+    refused = send_ping(host, subject, "outside")
+    assert refused.outcome == EGRESS_DROP
+    assert list(refused.updates) == [f"refused_egress_portless{host.version}"]
+    host.isolate(subject, "egress", allow(None))
+    assert send_ping(host, subject, "outside").is_accepted
+
+
+def test_ping_is_exempt_while_it_stays_on_the_overlay_or_on_the_host(host):
+    isolate_fully(host, "db")
+    on_link = {4: ("224.0.0.1", "255.255.255.255"), 6: ("ff02::1", "fe80::1")}[host.version]
+    for destination in ("api", *on_link):
+        assert send_ping(host, "db", destination).is_accepted
+        assert not send_ping(host, "db", destination, oifname="eth0").is_accepted
+    assert send_ping(host, "outside", "secondary", iifname="eth0", oifname="docker0").is_accepted
+    underlay = {f"{'ip' if host.version == 4 else 'ip6'} daddr": host.get_address("outside")}
+    assert send_ping(host, "db", "host", **underlay).is_accepted
+    host.use_skeleton(is_dedicated=False)  # The bridge also leads to a LAN.
+    assert send_ping(host, "db", "api").is_accepted
+    assert not any(send_ping(host, "db", each).is_accepted for each in on_link)
+
+
 @pytest.mark.parametrize(
     ("destination", "fields", "is_accepted"),
     [
