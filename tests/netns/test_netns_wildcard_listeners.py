@@ -26,7 +26,8 @@ async def main(path, listen, *peers):
 
     sys.addaudithook(record_connect)
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, asyncio.current_task().cancel)
-    config = MeshConfig(nickname=path.stem, listen=listen, peers=peers, psk=bytes(32))
+    access = {"open": True} if hasattr(MeshConfig(), "open") else {}  # Release 0.5 lacks it.
+    config = MeshConfig(nickname=path.stem, listen=listen, peers=peers, **access)
     async with Mesh(config) as mesh:
         while True:
             links = [c for c in mesh.report()["connections"] if c["state"] == "established"]
