@@ -93,7 +93,7 @@ def test_only_selected_containers_are_blocked_without_nft(site, monkeypatch):
     for name in ("ip", "nsenter", "unshare", "setpriv", "sleep", "cat", "sh", "sysctl"):
         (site.directory / name).symlink_to(shutil.which(name))
     monkeypatch.setenv("PATH", str(site.directory))
-    scenario = Scenario(site)
+    scenario = Scenario(site, "--no-isolation")
     scenario.expect_policy(is_enforced=False)
     assert "Install nftables" in scenario.host.trouble("policy-containers-blocked")["advice"]
     assert "nft" in check_host(scenario.host.namespace)["missing"]

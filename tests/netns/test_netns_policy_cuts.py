@@ -6,7 +6,7 @@ import socket
 import pytest
 
 from netns.attaching import AUTO
-from netns.policies import attach_labelled, post_policy, start_hosts
+from netns.policies import attach_labelled, post_policy, start_hosts, wait_in_force
 from netns.probes import TIMEOUT_S
 from netns.tools import in_namespace, tcp_connection, tcp_listener, udp_socket, wait_until
 from support.former_release import LAST_RELEASE
@@ -121,3 +121,30 @@ def test_the_other_end_reports_a_connection_to_a_host_of_the_last_release(site):
     listen(site, db, 5432)
     connect(site, api, db.address, 5432)
     assert list_cuts(one, unchecked=["host-2"]) == [("api", "db", "5432/tcp", 1)]
+
+
+@pytest.mark.parametrize("when", ["running", "killed"])
+def test_the_end_of_an_audit_cuts_only_what_it_forbids(site, when):
+    one, two = start_hosts(site)
+    api, intern = (attach_labelled(one, site.box(), name=name) for name in ("api", "intern"))
+    db = attach_labelled(two, site.box(), name="db")
+    text = '[db]\nselect = "name=db"\naccept = [{ from = "name=api" }]\n'
+    post_policy(one, text + "audit = true\n")
+    listener, pairs = listen(site, db, 5432), []
+    for box in api, intern:
+        client = connect(site, box, db.address, 5432)
+        pairs.append((client, site.enter_context(listener.accept()[0])))
+
+    if when == "killed":
+        two.kill()
+    post_policy(one, text)
+    if when == "killed":
+        two.start()
+    wait_in_force([one, two])
+    (allowed, _), (forbidden, _) = pairs
+    for _, server in pairs:
+        server.sendall(b"event")
+    allowed.settimeout(TIMEOUT_S)
+    assert allowed.recv(9) == b"event"
+    with pytest.raises(TimeoutError):
+        forbidden.recv(9)

@@ -35,6 +35,9 @@ from meshnet.wire.session import Session
 
 __all__ = ["DataPath", "Datagram"]
 
+# A lost ARP request or SYN is repeated only after a second.
+MAX_GATED_FRAMES = 256
+
 
 class DataPath:
     """Connects one peer's switch to its sessions and coordinates the data path's layers.
@@ -115,6 +118,14 @@ class DataPath:
         """Stop sending datagrams on an encrypted peer session, but keep receiving on it."""
         if self.sessions.stop_using(session):
             self.forwarder.peer_down(session.peer)
+
+    def set_gate(self, reason: str, now: float, *, queues: bool = False) -> None:
+        """Deliver no frames while there is a ``reason``. If it ``queues``, keep the latest ones."""
+        self.sessions.gate_reason = reason
+        self.forwarder.reset_gate(MAX_GATED_FRAMES if queues else 0)
+        self.switch.epoch.advance()
+        if self.receiver.fast_paths is not None:
+            self.receiver.fast_paths.handle_gate(now)
 
     def next_deadline(self) -> float | None:
         fast_paths = self.receiver.fast_paths

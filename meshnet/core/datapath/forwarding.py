@@ -92,6 +92,8 @@ class Forwarder:
         """Returns True while most peers are too new to know an earlier holder of an address."""
         self._events: deque[Event] = deque()
         self._frames: list[Delivery] = []
+        self._gated: deque[bytes] = deque(maxlen=0)
+        """The latest frames that a closed gate has kept from the TAP device."""
         self._max_frame_bytes = switch.max_frame_bytes
 
     # Frames from the local segment.
@@ -363,7 +365,20 @@ class Forwarder:
         A `SegmentRun` references the receive buffer and is valid only until the next receive.
         """
         frames, self._frames = self._frames, []
+        if self._sessions.gate_reason:
+            self._gated += map(bytes, expand_runs(frames))
+            return ()
         return frames
+
+    @property
+    def is_gated(self) -> bool:
+        return bool(self._sessions.gate_reason)
+
+    def reset_gate(self, max_frames: int) -> None:
+        """Release the gated frames if the gate is open, and keep this many from now on."""
+        if not self.is_gated:
+            self._frames[:0] = self._gated
+        self._gated = deque(maxlen=max_frames)
 
     # Both directions.
 

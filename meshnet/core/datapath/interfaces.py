@@ -41,6 +41,9 @@ class KernelPaths(PartHandler, Protocol):
     def get_fitting_mtus(self) -> dict[PeerName, int]:
         """Return the largest overlay MTU that fits, for each peer whose path MTU is too small."""
 
+    def handle_gate(self, now: float) -> None:
+        """Close all tunnels if the gate has closed, or else negotiate them."""
+
     def schedule_check(self, now: float) -> None:
         """Schedule a fast-path check, as a change of trusted subnets may require encryption."""
 

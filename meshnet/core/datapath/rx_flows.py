@@ -116,7 +116,8 @@ class RxForwardingCache:
         return None if is_direct else self._create_flow(header, source, now)
 
     def _create_flow(self, header: bytes, source: Remote, now: float) -> RxFlow | TrainFlow | None:
-        if (session := self._receiver.find_established(header, source, now)) is None:
+        session = self._receiver.find_established(header, source, now)
+        if session is None or self._forwarder.is_gated:
             return None
         word = _get_word(header)
         if header[1] == TRAIN_FLAG:

@@ -29,6 +29,8 @@ class SessionTable:
         """Live view of the neighbours with a TCP tunnel."""
         self.is_partial_mesh = False
         """True if the mesh has more peers than this peer has sessions. Set by the router."""
+        self.gate_reason = ""
+        """If it is set, no session delivers frames, not even through the kernel or a worker."""
         self.on_demand = False
         """True if sessions with unlinked peers are established only when frames need them."""
         self.requested: dict[PeerName, float] = {}

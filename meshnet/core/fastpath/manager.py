@@ -372,6 +372,13 @@ class FastPaths:
                 if path.host != path.session_host and path.ours.key is None:
                     self._remove(peer, now, "the trusted subnets have changed")
 
+    def handle_gate(self, now: float) -> None:
+        """Close all tunnels, even held ones, if the gate has closed, or else negotiate them."""
+        if self._sessions.gate_reason:
+            self.stop(now)
+        elif not self._failure:
+            self._poll_at = min(self._poll_at, now)
+
     def next_deadline(self) -> float:
         return self._now if self._owners.changed else self._poll_at
 
@@ -539,8 +546,8 @@ class FastPaths:
     def _find_blocker(self, peer: PeerName) -> str:
         """Return what prevents a fast path to ``peer`` on this node, or "" if nothing does."""
         session = self._sessions.by_peer.get(peer)
-        if self._failure:
-            return self._failure
+        if reason := self._failure or self._sessions.gate_reason:
+            return reason
         if peer in self._holds and self._holds[peer].awaits_other_session(session):
             return _HELD
         if session is None:

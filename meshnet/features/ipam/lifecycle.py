@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 from meshnet.aio.tasks import wait_first
 from meshnet.errors import MeshError
 from meshnet.feature import Lazy, Node, Parts, bind_routes
-from meshnet.features.ipam import BOOK, OWNERS_JOURNAL, RANGE, service_of
+from meshnet.features.ipam import BOOK, OWNERS_JOURNAL, RANGE, service_of, uses_ipam
 from meshnet.settings.core import ADDRESS, STATE_DIR
 from meshnet.settings.parsing import AUTO
 
@@ -27,7 +27,7 @@ _ROUTES = {
 async def run_feature(node: Node) -> AsyncIterator[Parts]:
     """Run the IPAM feature in a node, providing its API routes, report and background task."""
     shared = node.shared(service_of)
-    if _is_used(node) or _has_allocated_before(node):
+    if uses_ipam(node) or _has_allocated_before(node):
         # Forwarding works without IPAM. `_work` hits the same error, and the node reports it.
         with contextlib.suppress(MeshError):
             service = await shared.start()
@@ -47,15 +47,6 @@ async def run_feature(node: Node) -> AsyncIterator[Parts]:
     yield Parts(report=report, routes=bind_routes(_ROUTES, node), work=_work(node), ready=ready)
 
 
-def _is_used(node: Node) -> bool:
-    """Return True if any host uses IPAM; all must then take part to protect their addresses."""
-    if node.settings[RANGE] is None:
-        return False
-    # A configured range must take part in the election, or another host's default would win it.
-    is_configured = node.settings[RANGE] != AUTO
-    return is_configured or AUTO in node.settings[ADDRESS] or node.mesh.has_channel(*BOOK)
-
-
 def _has_allocated_before(node: Node) -> bool:
     """Return True if this host has IPAM state, even if its replicated state has been lost."""
     return node.settings[RANGE] is not None and (node.settings[STATE_DIR] / OWNERS_JOURNAL).is_dir()
@@ -65,7 +56,7 @@ async def _work(node: Node) -> None:
     shared = node.shared(service_of)
     if node.settings[RANGE] is None:
         await shared.started()
-    elif not _is_used(node):
+    elif not uses_ipam(node):
         await wait_first(node.mesh.wait_for_channel(*BOOK), shared.started())
     service = await shared.start()
     node.mesh.troubles.follow("ipam", service.troubles)

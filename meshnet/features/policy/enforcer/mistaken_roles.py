@@ -1,4 +1,4 @@
-"""Cuts the forbidden TCP connections whose client the rules mistake for the server.
+"""Cuts the forbidden connections whose client the rules mistake for the server.
 
 If a local container listens on the supposed client's port, that container is the server.
 docs/internals/policy.md has the steps, and docs/reference/connections.md the limits.
@@ -12,7 +12,7 @@ import struct
 import time
 from collections.abc import Callable, Container, Iterable, Iterator
 from ipaddress import ip_address
-from itertools import product
+from itertools import product, starmap
 
 from meshnet.features.policy.engine import rules
 from meshnet.features.policy.engine.address_sets import VERSIONS
@@ -30,6 +30,7 @@ MAX_PROBED_PER_REVIEW = 512
 # Any client can cause dumps of conntrack, so they get only this share of the time.
 _MAX_DUMP_SHARE = 0.05
 _KEYS = {4: struct.Struct(">4sH2x4sH2x"), 6: struct.Struct(">16sH2x16sH2x")}
+_SET_PREFIXES = {"tcp": "cut", "udp": "cut_udp"}
 
 Judge = Callable[[bytes, bytes, str, int], Direction | None]
 """Returns the direction in which this host refuses a client, a server, a protocol and a port."""
@@ -83,6 +84,10 @@ def is_listening(connection: Connection, listeners: Container[bytes]) -> bool:
     )
 
 
+def _get_set_name(protocol: str, direction: Direction, version: int) -> str:
+    return f"{_SET_PREFIXES[protocol]}_{direction}{version}"
+
+
 class RoleCorrector:
     """Maintains the filter table's sets of cut connections. The caller writes the table."""
 
@@ -95,14 +100,14 @@ class RoleCorrector:
         """The table's replacements and pickups at the last dump; -1 if suspects remain."""
         self._dump_at = 0.0
         with contextlib.suppress(OSError):  # No earlier run has left these sets.
-            for name in (f"cut_{each}{v}" for each, v in product(DIRECTIONS, _KEYS)):
+            for name in starmap(_get_set_name, product(_SET_PREFIXES, DIRECTIONS, _KEYS)):
                 for key in nftables.read_elements(self._table.id, name):
                     self._table.add_element(name, key)
 
-    def cut(self, connection: Connection, direction: Direction) -> None:
-        """Make the rules refuse a connection's segments once it has no conntrack entry."""
+    def cut(self, connection: Connection, direction: Direction, protocol: str = "tcp") -> None:
+        """Make the rules refuse a connection's packets once it has no conntrack entry."""
         version = VERSIONS[len(connection.source)]
-        name, key = f"cut_{direction}{version}", _KEYS[version].pack(*connection)
+        name, key = _get_set_name(protocol, direction, version), _KEYS[version].pack(*connection)
         if not self._table.has_element(name, key):
             if len(keys := self._table.list_elements(name)) >= MAX_CUT_CONNECTIONS:
                 self._table.remove_element(name, next(iter(keys)))
@@ -111,10 +116,11 @@ class RoleCorrector:
     def release_allowed(self, judge: Judge) -> bool:
         """Forget the cut connections that the policies now allow; return True if there are any."""
         has_released = False
-        for direction, (version, layout) in product(DIRECTIONS, _KEYS.items()):
-            for key in self._table.list_elements(name := f"cut_{direction}{version}"):
-                client, _, server, port = layout.unpack(key)
-                if not judge(client, server, "tcp", port):
+        for protocol, direction, version in product(_SET_PREFIXES, DIRECTIONS, _KEYS):
+            name = _get_set_name(protocol, direction, version)
+            for key in self._table.list_elements(name):
+                client, _, server, port = _KEYS[version].unpack(key)
+                if not judge(client, server, protocol, port):
                     self._table.remove_element(name, key)
                     has_released = True
         return has_released
