@@ -149,6 +149,24 @@ class KernelHost:
         self._wire.close()
 
 
+def is_plaintext_delivered(sender: Namespace, host: KernelHost) -> bool:
+    """Send VXLAN to a host, and return whether its container receives the frame.
+
+    Unlike `KernelHost.receives`, this gives the fast path no chance to restore its rules.
+    """
+    frame = ethernet(mac(200), mac(201), os.urandom(MARKER_BYTES))
+    source = "::" if host.at.is_ipv6 else "0.0.0.0"
+    with udp_socket(sender, source) as outbox:
+        for _ in range(10):
+            outbox.sendto(struct.pack(">II", 1 << 27, VNI << 8) + frame, tuple(host.at))
+            time.sleep(0.05)
+    with contextlib.suppress(BlockingIOError):
+        while host._wire.recv(65536) != frame:
+            pass
+        return True
+    return False
+
+
 def start_private_switch(namespace: Namespace, stack: contextlib.ExitStack) -> OvsInstance:
     """Start an Open vSwitch instance that serves only the given namespace."""
     directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="ovs-"))

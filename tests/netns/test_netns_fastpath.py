@@ -7,6 +7,7 @@ import errno
 import re
 import shutil
 import time
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -26,7 +27,9 @@ from meshnet.ovs.switch import SwitchTunnels
 from meshnet.ports import Flow, FlowDiff
 from meshnet.testing import check_fast_path
 from meshnet.wire.fast_path import compute_heartbeat_mac
+from netns.attaching import AUTO
 from netns.containers import BRIDGE, container
+from netns.deployment import take_over
 from netns.fast_path import (
     MAX_FAILOVER_S,
     SLOW_CONTRACT_TESTS,
@@ -36,8 +39,10 @@ from netns.fast_path import (
     KernelHost,
     OpenVSwitchContract,
     get_paths,
+    is_plaintext_delivered,
     start_private_switch,
 )
+from netns.policies import DATA_PATHS, wait_for_data_path
 from netns.tools import (
     PingStream,
     devices,
@@ -52,6 +57,7 @@ from netns.tools import (
     udp_socket,
     wait_until,
 )
+from support.former_release import LAST_RELEASE
 from support.matrix import deep_only
 from support.samples import BROADCAST, ethernet
 
@@ -283,18 +289,61 @@ def test_spoofing_the_macs_of_a_host_does_not_divert_its_frames() -> None:
         assert pings(three.namespace, one.overlay_ipv4)
 
 
-def test_foreign_tunnels_on_the_same_port_keep_working() -> None:
+@pytest.mark.parametrize("ipv6", [False, True], ids=["ipv4", "ipv6"])
+def test_flush_of_the_ruleset_admits_no_plaintext_unless_a_tunnel_is_unencrypted(ipv6) -> None:
+    with Underlay(3) as underlay, contextlib.ExitStack() as stack:
+        namespace, trusted, other = underlay.hosts
+        host = KernelHost(namespace, 1, TestVxlan.create_tunnels, stack, ipv6=ipv6)
+        stack.callback(host.close)
+        peer = Underlay.ipv6(2) if ipv6 else Underlay.ipv4(2)
+        for sender in (trusted, other):
+            wait_until(partial(pings, sender, host.at.host), 10, "the underlay")
+        host.path.apply(FlowDiff((peer,), {}, ()))
+        assert is_plaintext_delivered(trusted, host)
+        host.path.apply(FlowDiff((), {}, (peer,)))
+        namespace.nft("flush ruleset\n")
+        assert not is_plaintext_delivered(other, host)
+        host.path.renew()
+        namespace.nft("flush ruleset\n")
+        assert not is_plaintext_delivered(other, host)
+        host.path.abandon()
+        assert namespace.run("ip", "xfrm", "policy").stdout == ""
+
+
+@deep_only
+@pytest.mark.parametrize("is_killed", [True, False], ids=["kill", "takeover"])
+def test_rollback_leaves_no_xfrm_policy_that_blocks_an_unencrypted_tunnel(site, is_killed) -> None:
+    options = *AUTO, *DATA_PATHS["vxlan"]
+    host = site.host(1, *options)
+    wait_until(lambda: host.namespace.run("ip", "xfrm", "policy").stdout, 30, "the XFRM policies")
+    host.release = site.unpack_release(LAST_RELEASE)
+    if is_killed:
+        host.kill()
+        host.start()
+    else:
+        take_over(host)
+    wait_for_data_path([host, site.host(2, *options, target=1)], "vxlan")
+    assert host.namespace.run("ip", "xfrm", "policy").stdout == ""
+
+
+@pytest.mark.parametrize(("port", "has_trusted_peer"), [(4789, False), (VXLAN_PORT, True)])
+def test_foreign_tunnels_on_the_same_port_keep_working(port, has_trusted_peer) -> None:
+    def create_tunnels(_namespace, peer, _stack):
+        return VxlanTunnels("mesh0", peer, vni=VNI, port=port)
+
     with Underlay(2) as underlay, contextlib.ExitStack() as stack:
         one, two = underlay.hosts
         for host, other, address in ((one, two, "10.9.0.1"), (two, one, "10.9.0.2")):
             host.ip(
-                f"link add theirs type vxlan id 42 dstport {VXLAN_PORT} "
+                f"link add theirs type vxlan id 42 dstport {port} "
                 f"remote {Underlay.ipv4(underlay.hosts.index(other) + 1)} dev eth0",
                 f"addr add {address}/24 dev theirs",
                 "link set theirs up",
             )
         wait_until(lambda: pings(one, "10.9.0.2"), 5, "a ping through the foreign tunnel")
-        kernel_host = KernelHost(one, 1, TestVxlan.create_tunnels, stack, ipv6=False)
+        kernel_host = KernelHost(one, 1, create_tunnels, stack, ipv6=False)
+        if has_trusted_peer:
+            kernel_host.path.apply(FlowDiff((Underlay.ipv4(3),), {}, ()))
         assert pings(one, "10.9.0.2")
         kernel_host.path.close()
         kernel_host.close()

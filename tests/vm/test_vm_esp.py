@@ -15,7 +15,7 @@ import pytest
 from meshnet.cli.lab.hosts import Underlay
 from meshnet.ovs.odp import OdpTunnels
 from meshnet.ports import EspKey, FlowDiff
-from netns.fast_path import split_ip_frame
+from netns.fast_path import is_plaintext_delivered, split_ip_frame
 from netns.tools import (
     MARKER_BYTES,
     Capture,
@@ -174,6 +174,25 @@ def test_odp_keeps_inherited_tunnels_that_have_different_sources():
             assert_encrypted_exchange(underlay, one, other)
 
 
+@each_version
+def test_flush_of_the_ruleset_admits_only_the_encrypted_peer(version):
+    with Underlay(3) as underlay, contextlib.ExitStack() as stack:
+        one, two = (
+            TunnelEnd(host, number, "vxlan", stack, ipv6=version == 6)
+            for number, host in enumerate(underlay.hosts[:2], 1)
+        )
+        one.connect(two)
+        two.connect(one)
+        one.take_over()
+        one.namespace.nft("flush ruleset\n")
+        assert not is_plaintext_delivered(underlay.hosts[2], one)
+        assert_encrypted_exchange(underlay, one, two)
+        # The policy for all senders must not hide the loss of a peer's.
+        two.namespace.ip(f"xfrm policy deleteall src {one.at.host} dir in")
+        two.path.frames_sent()
+        assert two.path.lost
+
+
 def test_nothing_is_sent_through_esp6_offload():
     """This test comes last, because the module stays loaded."""
     subprocess.run(["modprobe", "esp6_offload"], check=True)
@@ -181,3 +200,4 @@ def test_nothing_is_sent_through_esp6_offload():
         one.send(frame := ethernet(two.mac, one.mac, os.urandom(MARKER_BYTES)))
         assert not two.receives(frame, 0.5)
         assert not wires.has(frame)
+        assert "esp6_offload" in one.path.skipped

@@ -109,7 +109,9 @@ def stream(connection):
 
 
 def wait_for_no_xfrm_policy(host):
-    wait_until(lambda: not host.namespace.run("ip", "xfrm", "policy").stdout, 60, "no IPsec policy")
+    """Wait until no peer has a policy. Those for all senders have another priority."""
+    command = "ip", "xfrm", "policy", "list", "priority", "0"
+    wait_until(lambda: not host.namespace.run(*command).stdout, 60, "no IPsec policy")
 
 
 def test_programs_load_with_only_the_services_capabilities():

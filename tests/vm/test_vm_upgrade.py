@@ -58,7 +58,9 @@ def test_upgrades_and_rollbacks_reset_no_connection_and_leave_nothing(tmp_path, 
         assert [each.report()["fastpath"]["driver"] for each in (host, peer)] == [driver, "odp"]
         assert list_tunnel_devices(host) == DEVICES[driver]
         directions = sorted(list_xfrm(host, "policy", r"dir (\w+)"))
-        assert directions == ["fwd", "in", "out"] * is_encrypted
+        # The current release adds an inbound policy for all senders in each IP version.
+        inbound = ["in"] * (3 if host.release == CURRENT_RELEASE else 1)
+        assert directions == ["fwd", *inbound, "out"] * is_encrypted
 
     with Site(tmp_path, 2) as site, Capture(site.underlay.hub) as wires:
         host = site.host(1, *AUTO, *options, release=former)

@@ -27,6 +27,7 @@ from typing import NamedTuple, Self
 from meshnet.errors import FastPathError
 from meshnet.ids import Endpoint, PeerName
 from meshnet.linux import kernel
+from meshnet.linux.fastpath.esp6_offload import find_offload_risk
 from meshnet.linux.links import MIN_UNPRIVILEGED_PORT
 from meshnet.linux.netlink import (
     Flags,
@@ -91,10 +92,8 @@ _HARD_SECONDS = 86400
 # The current SA, the previous one, and one more for a peer that is slow to rekey.
 _MAX_INBOUND_SAS = 3
 
-# With this module, the last segment of a super-frame and a following single packet get the same
-# AES-GCM nonce: esp6_xmit in net/ipv6/esp6_offload.c increments the sequence number before it
-# derives the IV. An SA uses the module only if it was loaded when the SA was added.
-_ESP6_OFFLOAD = Path("/sys/module/esp6_offload")
+# The lowest number wins, so the peers' policies and those of the host's own VPN precede this one.
+_DEFAULT_PRIORITY = 2**31
 
 _CPU_INFO = Path("/proc/cpuinfo")
 
@@ -145,6 +144,8 @@ class Ipsec:
 
     def __init__(self, peer: PeerName, port: int, *, any_source: bool = False) -> None:
         """Probe for ESP support by installing a loopback SA. Raises OSError if that fails."""
+        self.ipv6_risk = ""
+        """Why the latest outbound key for IPv6 was not installed, or an empty string."""
         self._port = port
         self._source_zeros = 0 if any_source else 0xFFFF & -MIN_UNPRIVILEGED_PORT
         self._reqid = _reqid(peer)
@@ -199,7 +200,7 @@ class Ipsec:
         if missing := desired - state.policies:
             state.policies |= missing  # Record first, so that a partial failure is cleaned up.
             self._policy_count = _UNKNOWN
-            _send_batch([self._build_policy_update(host, policy) for policy in missing])
+            _send_batch([_build_policy_update(host, each, self._reqid) for each in missing])
         try:
             self._install_keys(host, state, seal, source or _find_source_address(host))
         except OSError as error:
@@ -228,7 +229,9 @@ class Ipsec:
             state.inbound.append(inbound)
             state.expires_at[inbound] = _now() + REJECT_AFTER_S
             _send_batch([_build_sa_add(host, source, seal.inbound, self._reqid, is_inbound=True)])
-        if seal.outbound is not None and not (":" in host and _ESP6_OFFLOAD.exists()):
+        if ":" in host:
+            self.ipv6_risk = find_offload_risk()
+        if seal.outbound is not None and not (":" in host and self.ipv6_risk):
             outbound, previous = (host, seal.outbound.spi), state.outbound
             if outbound != previous:
                 state.outbound = outbound
@@ -275,7 +278,7 @@ class Ipsec:
         _send_batch([_build_sa_delete(sa) for sa in expired])
         if (count := _count_policies()) != self._policy_count or now >= self._verify_at:
             expected = sum(len(state.policies) for state in self._hosts.values())
-            if len(list(_list_policy_ids(self._reqid))) < expected:
+            if len(list(_list_policy_ids(self._reqid, max_priority=0))) < expected:
                 raise FastPathError("another process removed the fast path's IPsec policies")
             self._policy_count, self._verify_at = count, now + _VERIFY_INTERVAL_S
 
@@ -306,10 +309,6 @@ class Ipsec:
             desired |= {(_OUT, seal.port, self._source_zeros), (_FORWARDED, seal.port, 0)}
         return desired
 
-    def _build_policy_update(self, host: str, policy: _Policy) -> RequestMessage:
-        body, template = _pack_policy(host, policy), _pack_template(host, self._reqid)
-        return _PUT_POLICY, Flags.REPLACE, body + pack_attr(_XFRMA_TMPL, template)
-
 
 def _now() -> float:
     """Return the time by which keys age. Unlike `time.monotonic`, it advances during a suspend."""
@@ -332,6 +331,18 @@ def probe(loopback: str) -> None:
     """Raise OSError unless the kernel supports ESP for the IP version of a loopback address."""
     with _install_loopback_sa(1, loopback):
         pass
+
+
+def set_default_policy(peer: PeerName, port: int, *, ipv6: bool, requires_esp: bool) -> None:
+    """Add or remove a policy that requires ESP from every sender to ``port``. Raises OSError.
+
+    The kernel checks it before a tunnel's socket gets the packet (udp_queue_rcv_one_skb in
+    net/ipv4/udp.c, and its IPv6 counterpart). It has a template instead of the action `block`,
+    because `remove_policies` finds a killed node's policies by their reqid, also in release 0.5.
+    """
+    host, policy = "::" if ipv6 else "0.0.0.0", (_IN, port, 0)
+    update = _build_policy_update(host, policy, _reqid(peer), _DEFAULT_PRIORITY)
+    _send_batch([update if requires_esp else _build_policy_delete(host, policy)])
 
 
 def remove_keys(peer: PeerName) -> None:
@@ -415,14 +426,14 @@ def _install_loopback_sa(reqid: int, address: str = _LOOPBACK, more: bytes = b""
         _send_batch([_build_sa_delete((address, key.spi))])
 
 
-def _list_policy_ids(reqid: int) -> Iterator[bytes]:
+def _list_policy_ids(reqid: int, max_priority: int = _DEFAULT_PRIORITY) -> Iterator[bytes]:
     """Yield the body of a delete request for each XFRM policy that uses ``reqid``."""
     offset = _SELECTOR.size + _LIFETIME.size + _SPENT_BYTES
     for response in _dump(_GET_POLICY):
-        _priority, index, direction, *_rest = _POLICY_END.unpack_from(response, offset)
+        priority, index, direction, *_rest = _POLICY_END.unpack_from(response, offset)
         template = dict(parse_attrs(response[offset + _POLICY_END.size :])).get(_XFRMA_TMPL, b"")
         ends = template[_ID.size : _ID.size + _TEMPLATE_END.size]
-        if ends and _TEMPLATE_END.unpack(ends)[2] == reqid:
+        if ends and _TEMPLATE_END.unpack(ends)[2] == reqid and priority <= max_priority:
             yield response[: _SELECTOR.size] + _POLICY_ID_END.pack(index, direction)
 
 
@@ -480,12 +491,12 @@ def _pack_sa_id(sa: _Sa) -> bytes:
     return _SA_ID.pack(address, spi.to_bytes(4, "big"), family, socket.IPPROTO_ESP)
 
 
-def _pack_policy(host: str, policy: _Policy) -> bytes:
+def _pack_policy(host: str, policy: _Policy, priority: int = 0) -> bytes:
     return (
         _pack_selector(host, policy)
         + _pack_lifetime(_FOREVER, 0)
         + bytes(_SPENT_BYTES)
-        + _POLICY_END.pack(0, 0, policy[0], 0, 0, 0)
+        + _POLICY_END.pack(priority, 0, policy[0], 0, 0, 0)
     )
 
 
@@ -493,6 +504,13 @@ def _pack_template(host: str, reqid: int) -> bytes:
     """Encode a policy template that requires ESP with an SA of this ``reqid``."""
     ends = _TEMPLATE_END.pack(_get_family(host), b"", reqid, 0, 0, 0, *[2**32 - 1] * 3)
     return _ID.pack(b"", b"", socket.IPPROTO_ESP) + ends
+
+
+def _build_policy_update(
+    host: str, policy: _Policy, reqid: int, priority: int = 0
+) -> RequestMessage:
+    body, template = _pack_policy(host, policy, priority), _pack_template(host, reqid)
+    return _PUT_POLICY, Flags.REPLACE, body + pack_attr(_XFRMA_TMPL, template)
 
 
 def _build_policy_delete(host: str, policy: _Policy) -> RequestMessage:
@@ -504,7 +522,7 @@ def _pack_selector(host: str, policy: _Policy) -> bytes:
     """Encode a selector for UDP to the policy's port: from ``host`` if inbound, else to it."""
     direction, port, source_zeros = policy
     address = _pack_address(host)
-    bits = 8 * len(address)
+    bits = 8 * len(address) if any(address) else 0  # The unspecified address matches all.
     ends, lengths = ((b"", address), (0, bits)) if direction == _IN else ((address, b""), (bits, 0))
     ports = port.to_bytes(2, "big"), b"\xff\xff", b"", source_zeros.to_bytes(2, "big")
     return _SELECTOR.pack(*ends, *ports, _get_family(host), *lengths, socket.IPPROTO_UDP, 0, 0)

@@ -309,9 +309,15 @@ class KernelPath:
 
     @property
     def skipped(self) -> str:
-        """Why odp stands in for vxlan. A host rarely runs the switch of the driver ovs."""
-        reason = self.driver_errors.get("vxlan")
-        return f"vxlan: {reason}" if reason else ""
+        """Why odp stands in for vxlan, and why encrypted tunnels over IPv6 send nothing.
+
+        The driver ovs is omitted, because a host rarely runs its switch.
+        """
+        reasons = {
+            "vxlan": self.driver_errors.get("vxlan"),
+            "ESP over IPv6": self._ipsec and self._ipsec.ipv6_risk,
+        }
+        return "; ".join(f"{name}: {reason}" for name, reason in reasons.items() if reason)
 
     @property
     def port(self) -> int:

@@ -1,4 +1,8 @@
-"""The kernel VXLAN driver: one device each for IPv4 and IPv6, with an FDB that the node manages."""
+"""The kernel VXLAN driver: one device each for IPv4 and IPv6, with an FDB that the node manages.
+
+`IngressFilter` checks the senders, but `nft flush ruleset` deletes it. While no tunnel is
+unencrypted, an XFRM policy therefore also drops all plaintext for the UDP port.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +14,7 @@ from meshnet.errors import FastPathError
 from meshnet.ids import Endpoint, PeerName
 from meshnet.linux import kernel
 from meshnet.linux.bridge import build_alias
-from meshnet.linux.fastpath import fdb
+from meshnet.linux.fastpath import fdb, ipsec
 from meshnet.linux.fastpath.ingress_filter import IngressFilter, remove_rules
 from meshnet.linux.fastpath.tunnels import (
     FlowChange,
@@ -36,6 +40,9 @@ from meshnet.ports import FlowDiff
 # drivers/net/vxlan/vxlan_core.c); the others mean that IPv6 is disabled.
 _NO_IPV6 = (errno.EPFNOSUPPORT, errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL, errno.EPROTONOSUPPORT)
 _ANY_SOURCE = {False: "0.0.0.0", True: "::"}
+# Other programs' VXLAN devices may share IANA's port and Linux's default port. An XFRM policy would
+# cut them off, because it cannot match the VNI.
+_SHARED_PORTS = (4789, 8472)
 
 
 class VxlanTunnels:
@@ -56,6 +63,8 @@ class VxlanTunnels:
         self._devices: dict[bool, Link] = {}
         self._entries: dict[bytes, Endpoint] = {}
         self._hosts: set[str] = set()
+        self._encrypted_hosts: set[str] = set()
+        self._requires_esp = False
         self._sources = dict(_ANY_SOURCE)
 
     def open(self) -> Mapping[bool, Link]:
@@ -67,6 +76,7 @@ class VxlanTunnels:
             except OSError as error:
                 if not ipv6 or error.errno not in _NO_IPV6:
                     raise FastPathError(self._describe_error(error)) from error
+        self._require_esp(True)
         return self._devices
 
     def adopt(self, diff: FlowDiff, changes: Sequence[FlowChange]) -> Mapping[bool, Link]:
@@ -78,10 +88,21 @@ class VxlanTunnels:
             self._devices[True] = device
         for device in self._devices.values():
             self._stack.callback(delete_link, device.index)
+        self._require_esp(self._hosts <= self._encrypted_hosts)
         return self._devices
 
     def abandon(self) -> None:
         self._stack.pop_all()
+        self._require_esp(False)  # A successor of release 0.5 would never lift the requirement.
+
+    def _require_esp(self, is_required: bool) -> None:
+        """Add or remove the XFRM policies that drop plaintext from every sender."""
+        if is_required == self._requires_esp or self.port in _SHARED_PORTS:
+            return
+        self._requires_esp = is_required
+        for ipv6 in self._devices:
+            with contextlib.suppress(OSError):  # Unencrypted tunnels work without XFRM.
+                ipsec.set_default_policy(self._peer, self.port, ipv6=ipv6, requires_esp=is_required)
 
     def _build_name(self, *, ipv6: bool) -> str:
         return build_aux_name(self._tap, "vx6" if ipv6 else "vx4")
@@ -105,6 +126,7 @@ class VxlanTunnels:
         ]
         previous = self._sources.copy()
         self._record_tunnels(diff, changes)
+        self._require_esp(self._hosts <= self._encrypted_hosts)
         for ipv6, device in self._devices.items():
             if self._sources[ipv6] != previous[ipv6]:
                 set_vxlan_source(device.index, self._sources[ipv6])
@@ -122,6 +144,8 @@ class VxlanTunnels:
             if change.new_tunnel is not None:
                 self._entries[change.mac] = change.new_tunnel
         self._hosts = self._hosts.union(diff.opened).difference(diff.closed)
+        self._encrypted_hosts.difference_update(diff.seals)
+        self._encrypted_hosts.update(host for host, seal in diff.seals.items() if seal)
         for ipv6, default in _ANY_SOURCE.items():
             wanted = _list_sources(self._hosts, diff, ipv6=ipv6)
             self._sources[ipv6] = wanted.pop() if len(wanted) == 1 else default
@@ -155,8 +179,10 @@ class VxlanTunnels:
 
     def close(self) -> None:
         """Delete the VXLAN devices, then their ingress filter."""
+        self._require_esp(False)
         self._stack.close()
         self._devices.clear()
+        self._encrypted_hosts.clear()
         self._entries, self._hosts, self._sources = {}, set(), dict(_ANY_SOURCE)
 
     def _describe_error(self, error: OSError) -> str:
