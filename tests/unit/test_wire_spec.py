@@ -266,7 +266,7 @@ def test_esp_keys_have_the_stated_lifetimes_even_across_a_suspend(monkeypatch) -
     requests, suspended_s = [], 0
     monkeypatch.setattr(ipsec, "_send_batch", requests.extend)
     monkeypatch.setattr(ipsec, "_count_policies", lambda: 3)
-    monkeypatch.setattr(ipsec, "_list_policy_ids", lambda _reqid: range(3))
+    monkeypatch.setattr(ipsec, "_list_policy_ids", lambda _reqid, **_options: range(3))
     monkeypatch.setattr(ipsec, "_find_source_address", lambda _host: "192.0.2.2")
     monkeypatch.setattr(
         time, "clock_gettime", lambda clock: suspended_s * (clock == time.CLOCK_BOOTTIME)
