@@ -10,8 +10,11 @@ import json
 import re
 import sys
 
+import pytest
+
 from netns.bare_host import COMMAND, BareHost, parse_host_address, parse_join_commands
 from netns.tools import wait_until
+from support.former_release import LAST_RELEASE
 from support.matrix import deep_only
 from support.tree import ROOT
 
@@ -169,3 +172,14 @@ def test_joining_host_fails_if_the_mesh_range_overlaps_its_network(bare_hosts) -
     for value in ("10.40.0.0/16", "eth0", "10.32.0.0/12"):
         assert value in joining.stderr
     assert parse_host_address(host.check_output(f"{join} --ipalloc-range 10.32.0.0/12"))
+
+
+@deep_only
+@pytest.mark.timeout(400)
+def test_open_installation_of_the_last_release_stays_open(site) -> None:
+    host, former = site.bare_host(1), " ".join(site.unpack_release(LAST_RELEASE))
+    host.check_output("mkdir /etc/meshnet && echo 'no-tap = true' > /etc/meshnet/meshnet.toml")
+    host.check_output(f"cd / && {former} {COMMAND} install")
+    host.check_output(f"{COMMAND} install")
+    assert host.report()["open"]
+    assert host.check_output("meshnet join-command").split()[-1] == "--open"
