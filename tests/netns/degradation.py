@@ -14,6 +14,8 @@ from netns.tools import MESHNET, wait_until
 
 POLICY = '[db]\nselect = "service=db"\naccept = [{ from = "service=api" }]\n'
 USES = frozenset(("isolation", "egress", "policy", "guards", "services"))
+BASIC_PROGRAMS = ("ip", "env", "nsenter", "unshare", "setpriv", "sleep", "cat", "sh", "sysctl")
+"""What a site needs on a PATH that lacks `nft`."""
 
 
 class RejectingNft:

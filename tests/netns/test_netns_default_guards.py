@@ -18,7 +18,7 @@ from meshnet.features.attach.auditor import POLL_INTERVAL_S
 from meshnet.linux.netns import get_netns_path
 from netns import tools
 from netns.attaching import AUTO
-from netns.degradation import RejectingNft
+from netns.degradation import BASIC_PROGRAMS, RejectingNft
 from netns.deployment import take_over
 from netns.forged_frames import (
     INTERFACE,
@@ -220,6 +220,24 @@ def test_address_moves_to_another_host_and_to_a_new_container(site):
         assert host.report()["policy"]["forged"] == 0
 
 
+def test_address_moves_from_another_networks_container_to_an_attached_one(site):
+    """As in the migration from Weave Net, whose containers are unknown ports of the bridge."""
+    hosts, address = start_hosts(site), "10.47.0.7"
+    client, old, old_client = attach_labelled(hosts[0], site.box()), site.box(), site.box()
+    for box, own in (old, address), (old_client, "10.47.0.8"):
+        peer = f"peer name ethwe netns {box.pid}"
+        hosts[0].namespace.ip(f"link add vethwe{box.pid} up master meshbr0 type veth {peer}")
+        box.ip("link set ethwe up", f"addr add {own}/12 dev ethwe")
+    wait_until_held(hosts[:1], client)
+    with Prober() as prober:
+        prober.check(allowed=[Probe(each, old, address) for each in (client, old_client)])
+        old.ip("link del ethwe")
+        new = attach_labelled(hosts[1], site.box(), f"{address}/12")
+        wait_until_held(hosts, new)
+        prober.check(allowed=[Probe(each, new, address) for each in (client, old_client)])
+    assert [host.report()["policy"]["forged"] for host in hosts] == [0, 0]
+
+
 def test_guards_outlast_a_takeover_and_a_crash_and_delay_no_attach(site):
     host = site.host(1, *AUTO)
     sender, target, victim = (attach_labelled(host, site.box()) for _ in range(3))
@@ -260,7 +278,7 @@ def test_only_a_host_with_containers_runs_an_enforcer(site, monkeypatch):
 @pytest.mark.parametrize("fault", ["no bridge family", "no nft"])
 def test_host_that_cannot_guard_attaches_containers_and_reports_it(site, monkeypatch, fault):
     if fault == "no nft":
-        for name in ("ip", "nsenter", "unshare", "setpriv", "sleep", "cat", "sh", "sysctl", "ping"):
+        for name in (*BASIC_PROGRAMS, "ping"):
             (site.directory / name).symlink_to(shutil.which(name))
         monkeypatch.setenv("PATH", str(site.directory))
     else:

@@ -10,7 +10,7 @@ import pytest
 
 from meshnet.linux import kernel
 from netns.attaching import AUTO
-from netns.degradation import USES, RejectingNft, Scenario, check_host
+from netns.degradation import BASIC_PROGRAMS, USES, RejectingNft, Scenario, check_host
 from netns.policies import post_policy
 from netns.probes import TIMEOUT_S
 from netns.tools import MESHNET, wait_until
@@ -90,7 +90,7 @@ def test_removing_the_policy_releases_the_blocked_containers(site, monkeypatch):
 
 @deep_only
 def test_only_selected_containers_are_blocked_without_nft(site, monkeypatch):
-    for name in ("ip", "nsenter", "unshare", "setpriv", "sleep", "cat", "sh", "sysctl"):
+    for name in BASIC_PROGRAMS:
         (site.directory / name).symlink_to(shutil.which(name))
     monkeypatch.setenv("PATH", str(site.directory))
     scenario = Scenario(site, "--no-isolation")
