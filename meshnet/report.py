@@ -362,6 +362,7 @@ class FastPathReport(TypedDict):
     the VXLAN UDP port. ``flows`` is the number of known MAC addresses. ``refused`` is the last
     sender whose tunnel packets were rejected, or empty if there was none or it is unknown.
     ``skipped`` names the driver that ``--fastpath auto`` would have preferred, and why it failed.
+    It also says why ESP over IPv6 is not used.
     """
 
     driver: str

@@ -196,7 +196,7 @@ def parse_ports(text: str) -> PortRange:
     if text in PROTOCOLS:
         return PortRange(text)
     if text.startswith(("icmp", "ping")):
-        raise ValueError("ping always passes, and needs no rule")
+        raise ValueError("ping has no port: only a rule without ports allows it")
     if ":" in text:
         raise ValueError("name the container's own port, not a published one; a range is LOW-HIGH")
     if (found := _PORTS.fullmatch(text)) is None:

@@ -527,7 +527,7 @@ class FastPaths:
                 f"in their own firewalls, also {advice}"
             )
             if ":" in path.host:
-                advice = f"unload the module esp6_offload on both hosts, if it is loaded; {advice}"
+                advice = f"see whether either host's status has skipped ESP over IPv6; {advice}"
         return advice if path.path_mtu else f"{advice}, and check that the path MTU is {needed}"
 
     def _compute_poll_interval_s(self) -> float:
