@@ -18,13 +18,13 @@ from meshnet.features.policy.enforcer.secondary_ports import POLL_INTERVAL_S, Se
 from meshnet.features.policy.engine.engine import PolicyEngine
 from meshnet.features.policy.messages import (
     CODEC,
+    HostExposed,
     Method,
     Request,
     Reset,
     Response,
     SettingsFact,
     Started,
-    Status,
 )
 from meshnet.linux.firewall.incremental.snapshot import TableSnapshots
 
@@ -50,7 +50,7 @@ class Server:
         self._had_policies = False
         self._batch: list[Fact] = []
         self._requests: list[Request] = []
-        self._sent_status: Status | None = None
+        self._sent_status = b""
 
     def run(self) -> None:
         """Serve the node, and restore the tables whenever another process changes them."""
@@ -144,9 +144,10 @@ class Server:
         }
         if self._requests:
             enforcer.commit()
-        if enforcer.status != self._sent_status:
-            self._sent_status = enforcer.status
-            self._node.sendall(CODEC.pack(enforcer.status))
+        status = CODEC.pack(HostExposed()) * enforcer.is_host_exposed + CODEC.pack(enforcer.status)
+        if status != self._sent_status:
+            self._sent_status = status
+            self._node.sendall(status)
         requests, self._requests = self._requests, []
         for id_, method, arguments in requests:
             self._node.sendall(CODEC.pack(Response(id_, methods[method](*arguments))))
