@@ -22,6 +22,7 @@ from meshnet.node.install.file_plan import PlannedFile
 from meshnet.node.install.membership import SECRET_KEYS, read_stored_owner
 
 _SECRET = re.compile(r"(--|MESHNET_)(password|key.file|owner|token)", re.IGNORECASE)
+_DIRECT_COMMAND = re.compile(r"\s*(--config|\S*python\S* (-\w+ )*-m meshnet|\S*meshnet node)\b")
 _CONFIG = re.compile(r"""(?:--config[= ]|MESHNET_CONFIG=)["']?([^\s"']+)""")
 
 
@@ -67,8 +68,8 @@ def _is_stopped_node_open(unit: str, command: str, warn: Callable[[str], None]) 
     settings = [read(Path(name)) for name in configs]
     if any(map(_names_secret, filter(None, settings))):
         return False
-    if None in (*texts, *settings):
-        warn("a missing file of the service may hold its secret; if it has none, set `open`")
+    if None in (*texts, *settings) or not _DIRECT_COMMAND.match(command):
+        warn("a missing file or a wrapper may give the node a secret; if it has none, set `open`")
         return False
     return True
 
@@ -91,11 +92,12 @@ def _strip_comments(text: str) -> str:
 
 
 def main() -> None:
-    """Update the installed settings, if there are any."""
+    """Update the installed settings or the operator's unit, if there is either."""
     try:
-        if (old := read(paths.SETTINGS)) is not None:
-            new = add_open(old, lambda warning: click.echo(f"meshnet: {warning}", err=True))
-            if new != old:
+        old = read(paths.SETTINGS)
+        if old is not None or "ExecStart" in _read_unit():
+            new = add_open(old or "", lambda warning: click.echo(f"meshnet: {warning}", err=True))
+            if old is not None and new != old:
                 replace(PlannedFile(paths.SETTINGS, new, 0o600))
     except MeshError as error:
         sys.exit(f"meshnet: {error}; a node without a secret now needs the setting `open`")

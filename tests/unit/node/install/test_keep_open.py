@@ -58,6 +58,12 @@ def upgrade(settings="", drop_in=""):
         ('owner = "an owner"', "", None),
         ('token-file = "/missing"', "", None),
         ("", "Environment=MESHNET_PASSWORD=", None),
+        ("", "ExecStart=\nExecStart=/usr/local/bin/start-meshnet.sh", None),
+        (
+            "",
+            "ExecStart=\nExecStart=with-secrets python -m meshnet.node",
+            None,
+        ),
         ("", "EnvironmentFile=-%E/secret.env", None),
         ("", "EnvironmentFile=-%E/missing.env", None),
         ("", f"{OTHER_COMMAND} \\\n  --password-file %d/password", None),
@@ -73,6 +79,13 @@ def test_stopped_node_is_open_only_if_nothing_names_a_secret(report, settings, d
 def test_stopped_member_of_a_locked_mesh_stays_closed(report):
     write_owner(paths.STATE_DIR, bytes(32))
     assert upgrade() is None
+
+
+def test_unit_without_a_settings_file_gets_a_drop_in(report):
+    paths.UNIT.write_text(f"[Service]\n{OTHER_COMMAND}\n")
+    keep_open.main()
+    assert "MESHNET_OPEN=1" in (paths.DROP_INS / "open.conf").read_text()
+    assert not paths.SETTINGS.exists()
 
 
 def test_unreadable_file_opens_nothing(report):
