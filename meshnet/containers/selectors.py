@@ -17,6 +17,7 @@ from meshnet.ids import Network
 
 PROTOCOLS = {"tcp": 6, "udp": 17, "sctp": 132}
 """The IP protocol numbers of the protocols that have ports."""
+PROTOCOL_NAMES = {number: name for name, number in PROTOCOLS.items()}
 MAX_PORT = 65535
 # The keys of a workload's attributes.
 KIND = "kind"

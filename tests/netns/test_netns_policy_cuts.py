@@ -148,3 +148,16 @@ def test_the_end_of_an_audit_cuts_only_what_it_forbids(site, when):
     assert allowed.recv(9) == b"event"
     with pytest.raises(TimeoutError):
         forbidden.recv(9)
+
+
+def test_allowed_udp_flow_whose_server_spoke_first_can_resume(site):
+    host = site.host(1, *AUTO)
+    boxes = [attach_labelled(host, site.box(), name=name) for name in ("client", "server")]
+    client, server = (site.enter_context(udp_socket(box, "0.0.0.0")) for box in boxes)
+    text = '[client]\nselect = "name=client"\naccept = []\n'
+    post_policy(host, text + "audit = true\n")
+    server.sendto(b"media", (boxes[0].address, client.getsockname()[1]))
+    _, address = client.recvfrom(9)
+    post_policy(host, text)
+    client.sendto(b"request", address)
+    assert server.recv(9) == b"request"

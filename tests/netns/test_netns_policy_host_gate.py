@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import shutil
+import signal
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from meshnet.cli.lab.hosts import Underlay
 from netns.attaching import AUTO
 from netns.degradation import RejectingNft
 from netns.policies import DATA_PATHS, post_policy, wait_for_data_path
@@ -17,6 +20,7 @@ from support.matrix import deep_only
 
 ADDRESS, BLOCKED = "10.99.0.2", "policy-host-blocked"
 POLICY = '[hosts]\nselect = "kind=host,host=host-2"\naccept = [{ ports = [443, "443/udp"] }]\n'
+OTHER_POLICY = '[db]\nselect = "service=db"\naccept = []\n'
 
 
 def list_probes(site, port):
@@ -67,13 +71,45 @@ def test_no_forbidden_packet_passes_while_a_host_joins_or_restarts(site, options
     check_during(site, prober, two.start)
 
 
-def test_policy_that_was_applied_while_a_host_was_down_holds_from_its_start(site):
+@pytest.mark.parametrize("has_rules", [False, True])
+def test_policy_that_was_applied_while_a_host_was_down_holds_from_its_start(site, has_rules):
     one, two = start_host(site, 1), start_host(site, 2)
+    if has_rules:  # The bridge and the tables outlast the node of a host with a container.
+        two.attach(site.box())
+        post_policy(one, OTHER_POLICY)
     prober = site.enter_context(Prober())
     prober.expect(list_probes(site, 22))
     assert two.stop() == 0
     post_policy(one, POLICY)
     check_during(site, prober, two.start)
+
+
+def test_sync_with_another_new_host_does_not_open_a_host_for_good(site):
+    one = start_host(site, 1)
+    post_policy(one, POLICY)
+    one.process.send_signal(signal.SIGSTOP)
+    site.host(3, "--address", "10.99.0.3/24", target=1)
+    two = site.host(2, "--address", f"{ADDRESS}/24", Underlay.ipv4(3), target=1)
+    wait_until(lambda: two.report()["connections"], TIMEOUT_S, "the other new host")
+    time.sleep(1)
+    one.process.send_signal(signal.SIGCONT)
+    prober = site.enter_context(Prober())
+    wait_until(lambda: two.call_api("GET", "policy")["policies"], TIMEOUT_S, "the policy")
+    prober.check(list_probes(site, 443), list_probes(site, 22))
+
+
+@deep_only
+def test_host_that_gets_no_address_opens_for_its_containers(site):
+    options = *AUTO, "--ipalloc-range", "10.32.0.0/29"
+    one = site.host(1, *options)
+    while one.report()["ipam"]["free"]:
+        one.attach(site.box())
+    post_policy(one, OTHER_POLICY)
+    one.namespace.ip("addr add 10.77.0.1/24 dev meshbr0")
+    two = site.host(2, *options, target=1)
+    box = two.attach(site.box(), "10.77.0.2/24")
+    wait_until(lambda: box.reaches("10.77.0.1", 1), TIMEOUT_S, "the end of the wait")
+    assert not two.report()["overlay_addresses"]
 
 
 @deep_only(cases=["vxlan"])

@@ -365,7 +365,7 @@ class Forwarder:
         A `SegmentRun` references the receive buffer and is valid only until the next receive.
         """
         frames, self._frames = self._frames, []
-        if self._sessions.gate_reason:
+        if self._sessions.gate_reason and self._sessions.by_index:  # Otherwise all are our own.
             self._gated += map(bytes, expand_runs(frames))
             return ()
         return frames

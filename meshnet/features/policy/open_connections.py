@@ -20,7 +20,7 @@ from typing import TypeVar
 
 from meshnet.aio.mesh import Mesh
 from meshnet.aio.tasks import iter_cooperatively
-from meshnet.containers.selectors import PROTOCOLS
+from meshnet.containers.selectors import PROTOCOL_NAMES
 from meshnet.errors import reason_of
 from meshnet.features.dns import WELL_KNOWN_ADDRESS
 from meshnet.features.endpoints import CHANNEL as ENDPOINTS
@@ -38,7 +38,6 @@ T = TypeVar("T")
 
 # For the socket tables, and again for conntrack. The sum is below the client's timeout.
 _SCAN_TIMEOUT_S = 1.5
-_PROTOCOL_NAMES = {number: name for name, number in PROTOCOLS.items()}
 # include/net/tcp_states.h. A connected UDP socket is established too.
 _ESTABLISHED, _LISTEN = b"01", b"0A"
 _IPV4_MAPPED_PREFIX = bytes(10) + b"\xff\xff"
@@ -123,7 +122,7 @@ class _Scanner:
     def _read_conntrack(self) -> None:
         for entry in self._until_deadline(conntrack.iter_entries(self._local)):
             number, original, reply, _ = entry.flow
-            protocol = _PROTOCOL_NAMES.get(number, "")
+            protocol = PROTOCOL_NAMES.get(number, "")
             sockets = [self._sockets.pop((protocol, each), None) for each in (original, reply)]
             is_open = entry.is_open if protocol == "tcp" else bool(protocol)
             if not is_open or original.destination == WELL_KNOWN_ADDRESS.packed:
