@@ -12,7 +12,7 @@ import pytest
 
 from meshnet.cli.lab.hosts import Underlay
 from netns.attaching import AUTO
-from netns.degradation import RejectingNft
+from netns.degradation import BASIC_PROGRAMS, RejectingNft
 from netns.policies import DATA_PATHS, post_policy, wait_for_data_path
 from netns.probes import TIMEOUT_S, Probe, Prober
 from netns.tools import NODE, node_arguments, wait_until
@@ -109,7 +109,7 @@ def test_host_that_gets_no_address_opens_for_its_containers(site):
     two = site.host(2, *options, target=1)
     box = two.attach(site.box(), "10.77.0.2/24")
     wait_until(lambda: box.reaches("10.77.0.1", 1), TIMEOUT_S, "the end of the wait")
-    assert not two.report()["overlay_addresses"]
+    assert not two.get_allocations().keys() - {"10.77.0.2"}
 
 
 @deep_only(cases=["vxlan"])
@@ -138,7 +138,7 @@ def test_selected_host_is_blocked_while_it_cannot_enforce(site, monkeypatch, dat
 
 
 def test_node_with_an_address_needs_nft_or_consent(site, monkeypatch):
-    for name in ("ip", "nsenter", "unshare", "setpriv", "sleep", "cat", "sh", "sysctl"):
+    for name in BASIC_PROGRAMS:
         (site.directory / name).symlink_to(shutil.which(name))
     monkeypatch.setenv("PATH", str(site.directory))
     arguments = *node_arguments(site.directory), *AUTO
