@@ -20,7 +20,6 @@ from meshnet.errors import ConfigError, MeshError, StateError
 from meshnet.feature import Feature, Lazy, LazyList, Metric, Node
 from meshnet.http.messages import BAD_REQUEST, CONFLICT, Refused
 from meshnet.ids import ADDRESS_OWNERS, Address, Network
-from meshnet.settings.core import ADDRESS
 from meshnet.settings.parsing import AUTO
 from meshnet.settings.setting import Setting, Settings
 
@@ -208,6 +207,8 @@ DEFAULT_SUBNET: Setting[Network | None] = Setting(
 
 
 def _validate_settings(settings: Settings) -> None:
+    from meshnet.settings.core import ADDRESS
+
     range_, subnet = settings[RANGE], settings[DEFAULT_SUBNET]
     if range_ is None and AUTO in settings[ADDRESS]:
         raise ConfigError("--address auto requires a range: remove the empty --ipalloc-range")
@@ -228,6 +229,8 @@ def _validate_settings(settings: Settings) -> None:
 
 def uses_ipam(node: Node) -> bool:
     """Return True if any host uses IPAM; all must then take part to protect their addresses."""
+    from meshnet.settings.core import ADDRESS
+
     if node.settings[RANGE] is None:
         return False
     # A configured range must take part in the election, or another host's default would win it.

@@ -147,7 +147,7 @@ class _Scanner:
         # The many peers of a public server or of a crawler must not displace all others.
         peers = Counter((end, key[2:]) for key in counts for end in key[:2])
         kept = heapq.nsmallest(
-            rpc.MAX_CONNECTIONS, counts, key=lambda key: max(peers[e, key[2:]] for e in key[:2])
+            rpc.MAX_CONNECTION_ROWS, counts, key=lambda key: max(peers[e, key[2:]] for e in key[:2])
         )
         if omitted := counts.total() - sum(counts[key] for key in kept):
             self._gaps.add(f"it has omitted {omitted} connections")

@@ -38,8 +38,8 @@ async def find_cuts(
         response = await hosts.call(
             peer, "connections", rpc.Call("connections"), rpc.ConnectionsResponse
         )
-        own = set(map(_parse_address, response.own_addresses[: rpc.MAX_CONNECTIONS]))
-        async for fields in iter_cooperatively(response.rows[: rpc.MAX_CONNECTIONS]):
+        own = set(map(_parse_address, response.own_addresses[: rpc.MAX_CONNECTION_ROWS]))
+        async for fields in iter_cooperatively(response.rows[: rpc.MAX_CONNECTION_ROWS]):
             row = read_message(rpc.ConnectionRow, fields)
             addresses = map(_parse_address, (row.source, row.destination))
             client, server = (directory.find_end(a, peer, is_own=a in own) for a in addresses)
