@@ -17,6 +17,7 @@ from meshnet.store.journal import FileJournal
 from meshnet.store.journal_format import HEADER_BYTES
 from meshnet.store.state import FileState
 from support import journal_writer
+from support.matrix import deep_only
 from support.prerequisites import posix_only
 from support.tree import ROOT
 
@@ -57,6 +58,7 @@ def fail_with(number: int) -> Callable[..., int]:
     return call
 
 
+@deep_only
 @pytest.mark.slow
 def test_acknowledged_records_survive_200_kills(tmp_path: Path) -> None:
     done = subprocess.run(

@@ -20,6 +20,7 @@ from meshnet.features.policy import open_connections, responder
 from meshnet.features.policy.native import cuts, rpc
 from meshnet.values import Value
 from support.kubernetes_hosts import wait_until
+from support.matrix import deep_only
 
 API, DB_1, DB_2, POD, H2 = "10.0.0.1", "10.0.0.2", "10.0.0.3", "10.0.0.4", "10.0.0.22"
 POOL = API, DB_1, "tcp", 5432, 8
@@ -184,6 +185,7 @@ def test_the_operators_own_session_gets_a_warning_of_its_own(monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("command", ["policy apply FILE", "policy rm db", "apply DIRECTORY"])
+@deep_only(cases=["policy rm db", "apply DIRECTORY"])
 def test_at_a_terminal_only_an_explicit_yes_proceeds(with_site, tmp_path, command):
     (path := tmp_path / "policies.toml").write_text(TYPO)
     words = [{"FILE": path, "DIRECTORY": tmp_path}.get(each, each) for each in command.split()]

@@ -200,8 +200,8 @@ def test_empty_file_or_unavailable_listen_address_exits_with_status_1(
     tmp_path: Path,
 ) -> None:
     assert run_node(tmp_path, "--password-file", write_file(tmp_path, "")) == 1
-    assert run_node(tmp_path, "--listen", "192.0.2.1:6783") == 1
-    assert run_node(tmp_path, "--listen", "not-there.invalid:6783") == 1
+    assert run_node(tmp_path, "--open", "--listen", "192.0.2.1:6783") == 1
+    assert run_node(tmp_path, "--open", "--listen", "not-there.invalid:6783") == 1
 
 
 @pytest.mark.slow

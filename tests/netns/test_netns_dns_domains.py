@@ -58,7 +58,7 @@ def test_containers_follow_a_domain_and_the_host_only_with_its_consent(site, ver
 
     host.check_output(f"meshnet install --accept-domains {ZONES[0]}")
     wait_until_equal(resolve_on_host, SERVER[4], TIMEOUT_S, "the name on the host")
-    assert f"--accept-domains={ZONES[0]}" in host.check_output("meshnet install")
+    assert f"--accept-domains={ZONES[0]}" in host.check_output("meshnet join-command")
 
     host.check_output("kill $(cut -d ' ' -f 1 /run/meshnet.pid)")
     wait_until(lambda: host.run("meshnet report").returncode, TIMEOUT_S, "the node's exit")

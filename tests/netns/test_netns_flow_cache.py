@@ -403,12 +403,14 @@ class TestInvalidation:
         flow.warm_up(lab.one)
 
     def test_policy_and_deleted_conntrack_entry(self, lab, flow):
+        entry = flow.find_tracked(lab.one)
+        in_namespace(lab.one.namespace, lambda: conntrack.delete_entries([entry]))
+        flow.exchange()
+        assert flow.find_tracked(lab.one), "only a packet that bypasses the cache is tracked again"
+        flow.warm_up(lab.one)
         try:
             post_policy(lab.one, CLOSED_POLICY)
             wait_in_force(lab.hosts)
-            flow.warm_up(lab.one)  # A policy lets established flows continue.
-            entry = flow.find_tracked(lab.one)
-            in_namespace(lab.one.namespace, lambda: conntrack.delete_entries([entry]))
             assert not flow.is_delivered()
         finally:
             post_policy(lab.one, POLICY)

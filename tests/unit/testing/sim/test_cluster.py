@@ -22,6 +22,7 @@ from meshnet.testing import (
     settled,
 )
 from meshnet.testing.sim.connections import DIAL_TIMEOUT_S
+from support.matrix import deep_only
 from support.samples import BROADCAST, ethernet, mac
 
 
@@ -218,6 +219,7 @@ def compute_digest_in_subprocess(seed: int, hashes: int) -> str:
     return done.stdout.strip()
 
 
+@deep_only
 @pytest.mark.slow
 def test_scenario_is_deterministic_across_processes() -> None:
     scenario = Scenario(4, peers=5)

@@ -26,6 +26,7 @@ from meshnet.testing import (
 from meshnet.testing.sim.convergence import CHANNEL, list_convergence_problems
 from meshnet.testing.sim.scenario import check_frames
 from meshnet.testing.strategies import fault_schedules
+from support.matrix import deep_only
 from support.samples import ethernet, mac
 
 EXAMPLES = [
@@ -179,6 +180,7 @@ def test_end_faults_starts_hosts_and_clears_network() -> None:
     assert path.conditions.loss == 0.0
 
 
+@deep_only
 @pytest.mark.slow
 @given(fault_schedules(hosts=4, duration_s=8.0), st.integers(1, 3))
 @settings(max_examples=15)
