@@ -191,7 +191,7 @@ def predict(bridge):
                     for endpoint in networks[other].values()
                     if projects[other] == project and service in (endpoint["Aliases"] or ())
                 } or {"255.255.255.255"}
-        elif name == "broker.wiki.example":
+        elif name == "broker.wiki.example" and "mesh" in joined:
             expected[client, name] = answers[on_mesh, "broker"]
         elif name == "app.mesh":  # A qualified name resolves for every client.
             expected[client, name] = answers[on_mesh, name]
