@@ -59,6 +59,7 @@ class MapHistory:
         for host, other in combinations(hosts, 2):
             other.connect(host)
         self._readers, self._backups, self._keys_on_disk = {}, {}, {}
+        self._puts_before_restore = {}
         self._puts_by_key, self._removed_keys, self._replaced = defaultdict(set), set(), set()
         self._unconfirmed, self._confirmed_puts, self._confirmed_removals = [], set(), set()
         self._cluster.run_for(2)
@@ -133,6 +134,11 @@ class MapHistory:
 
     def _restore(self, host):
         """Start a replica from an old copy of its disk, and write before it has any link."""
+        # A link outlives the crash briefly, and its confirmations concern the discarded disk.
+        for other in self._replicas:
+            for link in other.engine.gossip._confirmations._neighbours.values():
+                if link.peer == host.name:
+                    self._puts_before_restore[link] = list_puts(self._open(host).value)
         host.crash()
         host.disk.generation, records = self._backups[host]
         host.disk.journal = MemoryJournal()
@@ -219,15 +225,16 @@ class MapHistory:
             each for each in self._unconfirmed[-10:] if each.host.runs(each.engine)
         ]
         for write in list(self._unconfirmed):
-            peers = {each.peer for each in write.engine.gossip.confirm(*write.versions)}
+            links = {each.peer: each for each in write.engine.gossip.confirm(*write.versions)}
             write.host.drain()
-            holders = [host for host in self._replicas if host.up and host.name in peers]
+            holders = [host for host in self._replicas if host.up and host.name in links]
             if not (holders := [host for host in holders if not host.disk.journal.disk_full]):
                 continue
             holder = self._rng.choice(holders)
             holder.engine.channels.persist_remote()
             holder.drain()
             stored = list_puts(self._load_disk(holder))
+            stored = self._puts_before_restore.get(links[holder.name], stored)
             self._check(write.added - self._replaced <= stored, "a confirmed put is on no disk")
             self._check(write.replaced.isdisjoint(stored), "a confirmed removal is on no disk")
             self._confirmed_puts |= write.added
