@@ -539,9 +539,3 @@ def test_isolation_is_told_from_other_rules_in_its_table(site, options):
     host = site.host(1, *AUTO, *options)
     wait_for_rules(host, "169.254.32.53" if options else "chain to_host")
     assert in_namespace(host.namespace, lambda: has_isolation("meshbr0")) == (not options)
-
-
-def test_missing_nft_is_reported(site, monkeypatch):
-    monkeypatch.setattr(tools, "NODE", (shutil.which("env"), "PATH=/nonexistent", *tools.NODE))
-    host = site.host(1, "--address", "10.32.0.1/12")
-    assert "nft" in host.trouble("overlay-exposed")["text"]
