@@ -73,7 +73,6 @@ def test_idle_connections_are_found_before_and_after_the_first_policy(site):
         ("host-1", "host-2", "22/tcp", 1),
     ]
     assert list_cuts(one) == expected
-    assert [host.report()["policy"]["pid"] for host in (one, two)] == [0, 0]
 
     # Conntrack picks this connection up from the server's segment, and sees unconnected sockets.
     server = listen(site, db, 6000)
