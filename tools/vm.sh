@@ -3,7 +3,6 @@
 #   kernel-SUITE[-ARCHITECTURE]  the kernel, its modules, and an initramfs that mounts the root file system by 9p
 #   nft-SUITE                    nft with its libraries
 #   docker-SUITE                 dockerd, its client and containerd, which run with this host's libraries and runc
-#   wine-SUITE                   wine's bcryptprimitives.dll, for tools/wine.sh
 # tests/vm/machine.py boots the kernels. A part appears only when it is complete, and a part that exists is kept.
 
 # shellcheck source=tools/lib.sh
@@ -110,16 +109,9 @@ build_docker() {
   "$root/bin/dockerd" --version >/dev/null
 }
 
-# build_wine SUITE ARCHITECTURE
-build_wine() {
-  use_suite "$1" "$2"
-  unpack "$work/wine" libwine
-  install -Dt "$root" "$work/wine/usr/lib/x86_64-linux-gnu/wine/x86_64-windows/bcryptprimitives.dll"
-}
-
 for part; do
-  [[ $part =~ ^(kernel|nft|docker|wine)-([a-z]+)(-([a-z0-9]+))?$ ]] ||
-    die 'usage: tools/vm.sh kernel-SUITE[-ARCHITECTURE]|nft-SUITE|docker-SUITE|wine-SUITE...'
+  [[ $part =~ ^(kernel|nft|docker)-([a-z]+)(-([a-z0-9]+))?$ ]] ||
+    die 'usage: tools/vm.sh kernel-SUITE[-ARCHITECTURE]|nft-SUITE|docker-SUITE...'
   [ ! -e "$parts/$part" ] || continue
   say "unpacking Debian's $part into .venv/engines/vm"
   "build_${BASH_REMATCH[1]}" "${BASH_REMATCH[2]}" "${BASH_REMATCH[4]:-amd64}"

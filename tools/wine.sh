@@ -31,13 +31,6 @@ done
 ln -sf wineserver64 "$wine/usr/lib/wine/wineserver"
 # The installation script of libwine would provide this library.
 install -Dt "$wine/prefix/drive_c/windows/system32" "$wine/usr/x86_64-w64-mingw32/lib/zlib1.dll"
-# Extension modules in Rust, such as Hypothesis's, import ProcessPrng from this DLL, which wine 8.0 lacks. The rest of a
-# newer wine would need a newer C library.
-dlls=$wine/usr/lib/x86_64-linux-gnu/wine/x86_64-windows
-if [ ! -e "$dlls/bcryptprimitives.dll" ]; then
-  tools/vm.sh wine-trixie
-  cp .venv/engines/vm/wine-trixie/bcryptprimitives.dll "$dlls"
-fi
 
 say "fetching Python $version for Windows from conda-forge, and the wheels of meshnet's dependencies"
 quietly "$log" env MAMBA_REGISTER_ENVS=false micromamba create -y -r "$wine/mamba" -p "$wine/conda" --platform win-64 \
