@@ -10,7 +10,7 @@
 # shellcheck source=tools/lib.sh
 . "$(dirname "$0")/lib.sh"
 
-demo_tools='python3-venv iproute2 iputils-ping iperf3'
+demo_tools='iproute2 iputils-ping iperf3'
 test_tools='bind9-dnsutils binutils curl dnsmasq-base dnsperf ethtool iputils-arping kmod musl-tools netbase nftables openssh-client passt procps slirp4netns tcpdump'
 # Without a font, text has no size in the browser.
 system_tools='chromium-headless-shell fonts-dejavu-core'
@@ -69,8 +69,6 @@ if is_root && command -v apt-get >/dev/null; then
     die "apt-get could not install ${missing[*]}"
 fi
 
-# tools/bootstrap.sh has other sources of pip than python3-venv, which serves only the system's Python.
-[ "$1" = dist ] || wanted=${wanted/python3-venv/}
 # shellcheck disable=SC2086  # word splitting is intended
 absent=$(lacking $wanted)
 [ -n "$absent" ] || exit 0

@@ -21,12 +21,12 @@ is_root() { [ "$(id -u)" = 0 ]; }
 
 in_ci() { [ "${CI:-}" = true ]; }
 
-# find_python: prints the Python of .python-version, or else the distribution's, or else the name python3.
+python_version=$(tr -d '\r' <.python-version)
+
+# find_python: prints the Python of .python-version, or else the name python3.
 find_python() {
-  # A version manager links to its Pythons from a home directory, which a systemd service cannot read.
-  "python$(tr -d '\r' <.python-version)" -c 'import os, sys; print(os.path.realpath(sys._base_executable))' ||
-    /usr/bin/python3 -c 'import ensurepip, sys, venv; assert sys.version_info >= (3, 11); print(sys.executable)' ||
-    echo python3
+  # A version manager's shim would choose another Python in another directory.
+  "python$python_version" -c 'import os, sys; print(os.path.realpath(sys._base_executable))' || echo python3
 }
 
 PYTHON=${PYTHON:-$(find_python 2>/dev/null)}

@@ -15,7 +15,7 @@ jobs:
       fail-fast: false
       matrix:
         parts:
-          - vectors meta unit property fuzz sim loopback browser portable oldest-python newest-python
+          - vectors meta unit property fuzz sim loopback browser portable
           - netns
           - uml vm
     runs-on: ubuntu-24.04

@@ -16,14 +16,8 @@ concurrency:
 
 jobs:
   test:
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.15", "3.11"] # That of .python-version, and the oldest.
     runs-on: ubuntu-24.04
     timeout-minutes: 30
-    env:
-      PYTHON: python${{ matrix.python }}
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
@@ -31,7 +25,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@6d4fd22b20465ccc0f7354476588e8df7c9ca0e0 # v7.1.0
         with:
-          python-version: ${{ matrix.python }}
+          python-version-file: .python-version
       - run: sudo tools/deps.sh test
       - run: make test
       - run: make demo

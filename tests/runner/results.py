@@ -75,7 +75,7 @@ def merge_retry(first: Result, second: Result) -> Result:
 def load_result(path: Path) -> Result:
     try:
         return Result(**json.loads(path.read_text()))
-    except (FileNotFoundError, json.JSONDecodeError):
+    except FileNotFoundError, json.JSONDecodeError:
         return Result()
 
 

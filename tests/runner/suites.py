@@ -39,8 +39,6 @@ SETUPS = {
     "debian": "tools/debian-root.sh trixie",
     "arm64": "tools/vm.sh kernel-bookworm-arm64 && tools/vm-root.sh arm64",
     "application": "tools/application.sh",
-    "oldest-python": "tools/other-python.sh oldest",
-    "newest-python": "tools/other-python.sh newest",
     "wine": "tools/wine.sh",
 }
 _DEEP_SETUPS = {
@@ -100,12 +98,11 @@ def build_part(
     options: str = "",
     setups: Iterable[str] = ("test",),
     variables: dict[str, str] | None = None,
-    venv: str = ".venv",
 ) -> Part:
     """Return a part that runs pytest."""
     paths = tuple(map(str, paths))
     words = [f"{key}={value}" for key, value in (variables or {}).items()]
-    words += f"{venv}/bin/pytest", options
+    words += ".venv/bin/pytest", options
     has_deadlines = Path(paths[0]).parts[1] not in _TIERS_WITHOUT_DEADLINES
     setups = tuple(f"setup/{each}" for each in setups)
     return Part(name, " ".join(words).strip(), paths, setups, has_deadlines)
@@ -171,25 +168,6 @@ def _list_deep_parts() -> Iterator[Part]:
         paths = [files.get(f"kubernetes/{each}", "tests/kubernetes") for each in subjects]
         setups = _DEEP_SETUPS["kubernetes"]
         yield build_part(f"kubernetes/{name}", paths, "", setups, DEEP_VARIABLES | variables)
-    # The node's memory budget is for the Python on which the package runs in Debian 12.
-    if Path("/usr/bin/python3.11").exists():
-        paths, python = ["tests/loopback/test_footprint.py"], "oldest-python"
-        yield build_part(f"{python}/footprint", paths, setups=[python], venv=f".venv/{python}")
-    yield from _list_other_python_parts("oldest-python")
-    yield from _list_other_python_parts("newest-python")
-
-
-def _list_other_python_parts(python: str) -> Iterator[Part]:
-    # pytest turns warnings into errors only in its own process, but the examples run in others.
-    variables = {"PYTHONWARNINGS": "error::DeprecationWarning"}
-    programs = [f"tests/netns/test_netns_{each}.py" for each in ("examples", "layers", "programs")]
-    for name, paths, options in (
-        ("unit", ["tests/unit"], "--timeout 600"),
-        ("examples", ["tests/loopback/test_examples.py"], ""),
-        ("netns", programs, "-k 'example or layers'"),
-    ):
-        setups, venv = ["deep", python], f".venv/{python}"
-        yield build_part(f"{python}/{name}", paths, options, setups, variables, venv)
 
 
 SUITES = {
