@@ -32,7 +32,7 @@ def anonymous_mib(pid: int) -> float:
     """Return the resident memory that no file backs, or 0 if the process has exited."""
     try:
         return int(_read(pid, "status").split("RssAnon:")[1].split()[0]) / 1024
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return 0.0
 
 

@@ -9,7 +9,7 @@ import asyncio
 import os
 from collections.abc import Callable
 from contextlib import AsyncExitStack, closing
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 from pytest_benchmark.fixture import BenchmarkFixture
@@ -26,8 +26,6 @@ from support.data_path_pair import create_data_path_pair, receive_burst, split_b
 from support.inner_frames import TO, super_frame
 from support.samples import endpoint, ethernet
 
-T = TypeVar("T")
-
 SEGMENT_BYTES = 1324
 """The TCP segment size with timestamps, for an overlay MTU of 1376."""
 PAYLOAD = bytes(44 * SEGMENT_BYTES)
@@ -36,7 +34,7 @@ SENT_BYTES = 200_000_000
 FRAMES_PER_ROUND = 500
 
 
-def run(benchmark: BenchmarkFixture, target: Callable[..., T], **options: Any) -> T:
+def run[T](benchmark: BenchmarkFixture, target: Callable[..., T], **options: Any) -> T:
     """Call `benchmark.pedantic`, which is untyped, and return the target's result."""
     result: T = benchmark.pedantic(target, **options)  # type: ignore[no-untyped-call]
     return result

@@ -18,27 +18,27 @@ class Words(Lattice[str]):
     def __init__(self, *words: str) -> None:
         self.words = set(words)
 
-    def add(self, _origin: Origin, word: str) -> "Words":
+    def add(self, _origin: Origin, word: str) -> Words:
         if not 0 < len(word.encode()) <= 255:
             raise ValueError(f"{word!r}: expected 1 to 255 bytes")
         return Words(word)
 
-    def apply(self, delta: "Words") -> list[str]:
+    def apply(self, delta: Words) -> list[str]:
         new = sorted(delta.words - self.words)
         self.words.update(new)
         return new
 
-    def changes_since(self, before: "Words") -> list[str]:
+    def changes_since(self, before: Words) -> list[str]:
         return sorted(self.words - before.words)
 
-    def copy(self) -> "Words":
+    def copy(self) -> Words:
         return Words(*self.words)
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Words) and self.words == other.words
 
     # The writer is irrelevant: each peer publishes every word that it has added.
-    def to_entries(self, writer: PeerName, about: "Words | None" = None) -> dict[bytes, bytes]:  # noqa: ARG002
+    def to_entries(self, writer: PeerName, about: Words | None = None) -> dict[bytes, bytes]:  # noqa: ARG002
         return {word.encode(): b"" for word in self.words}
 
     def join_entry(self, writer: PeerName, key: bytes, value: bytes | None) -> None:  # noqa: ARG002

@@ -191,7 +191,7 @@ def main() -> None:
     except MeshError as error:
         code = getattr(error, "code", "")
         _fail(str(error), 1, code if code and isinstance(code, str) else "failed")
-    except (click.Abort, KeyboardInterrupt):
+    except click.Abort, KeyboardInterrupt:
         raise SystemExit(130) from None
     except BrokenPipeError:
         raise SystemExit(1) from None

@@ -10,7 +10,7 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
 from functools import partial
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, Protocol
 
 from meshnet.values import Value
 
@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from meshnet.report import Report
     from meshnet.settings.setting import Setting, Settings
 
-T_co = TypeVar("T_co", covariant=True)
 
 Samples = Iterable[tuple[tuple[str, ...], float]]
 """The samples of a labelled metric, as (label values, value) pairs."""
@@ -42,19 +41,19 @@ class Metric(Value):
     labels: tuple[str, ...] = ()
 
 
-class Shared(Protocol[T_co]):
+class Shared[T](Protocol):
     """A lazily started resource that several features of a node use; see `Node.shared`."""
 
     @property
-    def running(self) -> T_co | None:
+    def running(self) -> T | None:
         """The resource that the node's features share, or None if none has started it yet."""
         ...
 
-    async def start(self) -> T_co:
+    async def start(self) -> T:
         """Return the features' shared resource, starting it if needed or if it failed before."""
         ...
 
-    async def started(self) -> T_co:
+    async def started(self) -> T:
         """Wait until another node feature has started the shared resource, and return it."""
         ...
 
@@ -90,7 +89,7 @@ class Node(Protocol):
         """
         ...
 
-    def shared(self, make: Callable[[Node], AbstractAsyncContextManager[T_co]]) -> Shared[T_co]:
+    def shared[T](self, make: Callable[[Node], AbstractAsyncContextManager[T]]) -> Shared[T]:
         """Return the node's single instance of the resource that ``make`` creates.
 
         The resource outlives a failing feature, and is closed after the last feature stops.

@@ -17,11 +17,9 @@ import math
 import types
 from collections.abc import Iterable
 from functools import cache
-from typing import Any, Literal, TypeVar, Union, get_args, get_origin
+from typing import Any, Literal, Union, get_args, get_origin
 
 from meshnet.values import Value
-
-ValueT = TypeVar("ValueT", bound=Value)
 
 MAX_STRINGS = 4096
 """The limit on a list of strings, such as names or addresses, each of which a handler processes."""
@@ -39,7 +37,7 @@ def get_annotations(kind: type[Value]) -> dict[str, Any]:
     return inspect.get_annotations(kind, eval_str=True)
 
 
-def parse_value(kind: type[ValueT], data: Any, where: str = "") -> ValueT:
+def parse_value[ValueT: Value](kind: type[ValueT], data: Any, where: str = "") -> ValueT:
     """Convert decoded JSON at the path ``where`` to the type ``kind``. Raises ValidationError."""
     if not isinstance(data, dict):
         raise _build_type_error(kind, data, where or "the body")
@@ -55,7 +53,7 @@ def parse_value(kind: type[ValueT], data: Any, where: str = "") -> ValueT:
     return kind(**{name: _convert(fields[name], data[name], prefix + name) for name in data})
 
 
-def parse_known_fields(kind: type[ValueT], data: Any) -> ValueT:
+def parse_known_fields[ValueT: Value](kind: type[ValueT], data: Any) -> ValueT:
     """Convert decoded JSON to the class ``kind``, ignoring unknown fields from other releases."""
     if isinstance(data, dict):
         data = {name: data[name] for name in kind.__match_args__ if name in data}

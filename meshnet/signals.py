@@ -4,13 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Generic, ParamSpec, TypeVar
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 
-class Signal(Generic[P, R]):
+class Signal[**P, R]:
     """The subscribers to an event, as callbacks with the parameters ``P`` and the result ``R``.
 
     The owner calls `emit`, or iterates over the callbacks if it needs or awaits their results.

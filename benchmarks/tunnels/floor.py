@@ -224,7 +224,7 @@ def create_transmit(tap: int, udp: socket.socket, key: Pointer) -> Callable[[], 
                     send_mixed(packets)
                 else:
                     send_bundle(packets)
-        except (BlockingIOError, ConnectionRefusedError):
+        except BlockingIOError, ConnectionRefusedError:
             pass  # No packet waits, the socket is full, or the peer has not started yet.
 
     return transmit
@@ -256,7 +256,7 @@ def create_receive(tap: int, udp: socket.socket, key: Pointer) -> Callable[[], N
         for _ in range(MAX_BURSTS):
             try:
                 size = recv_into(memory)
-            except (BlockingIOError, ConnectionRefusedError):
+            except BlockingIOError, ConnectionRefusedError:
                 return
             stride, headers_bytes, padding_bytes, segments, counter = unpack_header(memory)
             if counter <= newest or size <= OVERHEAD_BYTES:

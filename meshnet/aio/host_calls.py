@@ -4,16 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
-from typing import TypeVar
 
 from meshnet.aio.json_codec import load_message, read_message
 from meshnet.aio.mesh import Mesh
 from meshnet.errors import DeliveryError, MeshError
 from meshnet.ids import PeerName
-from meshnet.schema import ValueT
-
-T = TypeVar("T")
-FailureT = TypeVar("FailureT")
+from meshnet.values import Value
 
 LocalHandler = Callable[[bytes], Awaitable[bytes]]
 """Serves a request for the peer itself, which cannot send one to itself."""
@@ -54,12 +50,14 @@ class HostClient:
                 raise DeliveryError("a peer cannot query its own node; use the node's API")
             return await self._serve_locally(payload)
 
-    async def call(self, peer: PeerName, payload: bytes, kind: type[ValueT]) -> ValueT:
+    async def call[ValueT: Value](
+        self, peer: PeerName, payload: bytes, kind: type[ValueT]
+    ) -> ValueT:
         """Send one request, and return the JSON response as ``kind``. Raises MeshError."""
         return read_message(kind, load_message(await self.send(peer, payload)))
 
 
-async def call_hosts(
+async def call_hosts[T, FailureT](
     peers: Iterable[PeerName],
     query: Callable[[PeerName], Awaitable[T]],
     explain: Callable[[PeerName, CallError], FailureT],

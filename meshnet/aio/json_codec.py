@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 from meshnet.errors import DeliveryError
-from meshnet.schema import ValueT, parse_known_fields
+from meshnet.schema import parse_known_fields
 from meshnet.values import Value
 from meshnet.wire.cursor import sanitise_json
 
@@ -24,11 +24,13 @@ def load_message(payload: bytes) -> object:
     """Decode another peer's JSON. Raises DeliveryError."""
     try:
         return json.loads(payload)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise DeliveryError("malformed message: it is not JSON") from None
 
 
-def read_message(kind: type[ValueT], fields: object, *, sanitises: bool = True) -> ValueT:
+def read_message[ValueT: Value](
+    kind: type[ValueT], fields: object, *, sanitises: bool = True
+) -> ValueT:
     """Validate decoded JSON as ``kind``, without control characters. Raises DeliveryError.
 
     Without ``sanitises``, control characters remain. That suits a large message whose parts the

@@ -6,11 +6,10 @@ import asyncio
 import functools
 import inspect
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from meshnet.errors import LocalProtocolError
 
-T = TypeVar("T")
 Loop = asyncio.AbstractEventLoop
 
 
@@ -29,7 +28,7 @@ def check_loop(owner: object, call: str) -> None:
         )
 
 
-def require_own_loop(cls: type[T]) -> type[T]:
+def require_own_loop[T](cls: type[T]) -> type[T]:
     """Make each public or special coroutine method that ``cls`` defines start with `check_loop`."""
     for name, method in list(vars(cls).items()):
         if inspect.iscoroutinefunction(method) and (name.endswith("__") or name[0] != "_"):
@@ -37,7 +36,7 @@ def require_own_loop(cls: type[T]) -> type[T]:
     return cls
 
 
-def _add_check(method: Callable[..., Awaitable[T]]) -> Callable[..., Awaitable[T]]:
+def _add_check[T](method: Callable[..., Awaitable[T]]) -> Callable[..., Awaitable[T]]:
     # The check is part of the coroutine, because callers of `run_coroutine_threadsafe` create the
     # coroutine on another thread.
     @functools.wraps(method)

@@ -275,7 +275,7 @@ class RpcDriver:
             raise
         except MeshError as error:
             server.fail(request, str(error))
-        except (Exception, SystemExit):  # A remote request must not exit the program.
+        except Exception, SystemExit:  # A remote request must not exit the program.
             _log.exception("handler failed", extra={"topic": request.topic})
             server.fail(request, "the handler failed; see that peer's log")
 

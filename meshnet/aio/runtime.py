@@ -16,7 +16,8 @@ from meshnet.aio.reaper import Reaper
 from meshnet.aio.removal_hooks import RemovalHooks
 from meshnet.aio.replication import Replication
 from meshnet.aio.state_waits import StateWaits
-from meshnet.core.gossip.channels.manager import LatticeT, find_builtin_kind
+from meshnet.core.gossip.channels.manager import find_builtin_kind
+from meshnet.crdt.base import Lattice
 from meshnet.errors import LocalProtocolError
 from meshnet.events import (
     ChannelEvent,
@@ -118,7 +119,9 @@ class Runtime:
             )
         return self.removal_hooks
 
-    def open_channel(self, name: str, kind: type[LatticeT]) -> Channel[LatticeT]:
+    def open_channel[LatticeT: Lattice[Any]](
+        self, name: str, kind: type[LatticeT]
+    ) -> Channel[LatticeT]:
         """Open a channel, or return it if it is open. Raises ConfigError."""
         from meshnet.aio.channel import Channel
 

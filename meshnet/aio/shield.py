@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-async def wait_shielded(work: asyncio.Future[T], on_cancel: Callable[[], None] | None = None) -> T:
+async def wait_shielded[T](
+    work: asyncio.Future[T], on_cancel: Callable[[], None] | None = None
+) -> T:
     """Return the result of ``work``; a cancellation is re-raised only after ``work`` completes.
 
     ``on_cancel`` is called at each cancellation, so that ``work`` can skip its optional steps.
@@ -29,6 +28,6 @@ async def wait_shielded(work: asyncio.Future[T], on_cancel: Callable[[], None] |
     return work.result()
 
 
-async def call_in_thread(call: Callable[[], T]) -> T:
+async def call_in_thread[T](call: Callable[[], T]) -> T:
     """Like `asyncio.to_thread`, but a cancelled caller waits, as it may next close the state."""
     return await wait_shielded(asyncio.get_running_loop().run_in_executor(None, call))

@@ -5,13 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Iterable
-from typing import Generic, TypeVar
 
 from meshnet.aio.loop_check import Loop, check_loop
 from meshnet.errors import LocalProtocolError
 from meshnet.events import ChannelChanged
-
-T = TypeVar("T")
 
 # A reader that lags by more items than this must resynchronise.
 MAX_BEHIND = 65536
@@ -19,7 +16,7 @@ MAX_BEHIND = 65536
 _BYTES_PER_ITEM = 1024
 
 
-class Stream(AsyncIterator[T], Generic[T]):
+class Stream[T](AsyncIterator[T]):
     """A bounded queue of events for one subscriber. ``advice`` goes into the overflow error."""
 
     def __init__(self, advice: str, loop: Loop | None = None) -> None:

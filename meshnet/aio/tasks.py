@@ -7,7 +7,7 @@ import contextlib
 import logging
 from collections.abc import AsyncIterator, Awaitable, Coroutine, Iterable
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from meshnet.errors import LocalProtocolError, reason_of
 
@@ -15,7 +15,6 @@ if TYPE_CHECKING:
     from meshnet.aio.mesh import Mesh
     from meshnet.events import MeshEvent
 
-T = TypeVar("T")
 
 # About 1 ms of work at 20 microseconds per item.
 _BATCH_ITEMS = 50
@@ -62,7 +61,7 @@ async def watch_events(mesh: Mesh, *kinds: type[Any]) -> AsyncIterator[MeshEvent
             return
 
 
-async def iter_cooperatively(items: Iterable[T]) -> AsyncIterator[T]:
+async def iter_cooperatively[T](items: Iterable[T]) -> AsyncIterator[T]:
     """Iterate over ``items``, which must not change, yielding to the event loop between batches."""
     for number, item in enumerate(items, 1):
         yield item

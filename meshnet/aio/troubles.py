@@ -223,7 +223,7 @@ class Troubles:
         """Run one health check. Return None if it raises, so a bug cannot hide other warnings."""
         try:
             found = _validate_troubles(find())
-        except (Exception, SystemExit):  # A check must not exit the program.
+        except Exception, SystemExit:  # A check must not exit the program.
             if source not in self._failing:
                 _log.exception("troubles not found", extra={"text": source})
             self._failing.add(source)

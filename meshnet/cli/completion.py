@@ -67,7 +67,7 @@ def _build_completer(route: str, rows_key: str, name_key: str) -> _Completer:
         try:
             response = Client(ctx.params.get("api")).call("GET", route, timeout_s=_TIMEOUT_S)
             names = {row[name_key] for row in response[rows_key]}
-        except (ApiError, LookupError, TypeError):  # A message would garble the command line.
+        except ApiError, LookupError, TypeError:  # A message would garble the command line.
             return []
         return sorted(n for n in names if n.startswith(prefix) and _SAFE_NAME.fullmatch(n))
 

@@ -13,15 +13,13 @@ import math
 from collections.abc import Callable
 from functools import wraps
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
 from meshnet.cli.completion import complete_hosts
 from meshnet.client import Client
 from meshnet.errors import ApiError
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 CONTAINER_NETWORK = ("--container-network", "--network", "network")
 """The declarations of the option for a container network. A node's ``--network`` names the mesh."""
@@ -85,7 +83,7 @@ def reading_options(command: Callable[..., Any]) -> Callable[..., Any]:
     )(node_options(command))
 
 
-def watch_option(command: F) -> F:
+def watch_option[F: Callable[..., Any]](command: F) -> F:
     """Add ``--watch [SECONDS]`` to a command, which receives ``watch_s`` to pass to `show`."""
     return click.option(
         "--watch",

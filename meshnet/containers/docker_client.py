@@ -155,7 +155,7 @@ class DockerApi(Value):
             try:
                 async with asyncio.timeout(timeout_s):
                     status = int((await reader.readuntil(b"\r\n\r\n")).partition(b" ")[2][:3])
-            except (EOFError, ValueError, asyncio.LimitOverrunError):
+            except EOFError, ValueError, asyncio.LimitOverrunError:
                 raise ValueError("the response is not valid HTTP") from None
             yield status, reader
 

@@ -121,7 +121,7 @@ def _find_container(text: str, label_keys: Collection[str]) -> Target:
             return _build_target(runtime, found, label_keys)
         except ConfigError as error:
             reasons.append(f"{runtime}: {error}")
-        except (ValueError, LookupError, TypeError):
+        except ValueError, LookupError, TypeError:
             reasons.append(f"{runtime}: unexpected output, so specify a process id")
     why = "; ".join(reasons) or "neither docker nor podman is installed"
     raise ConfigError(f"no namespace, process or running container {text} on this host ({why})")

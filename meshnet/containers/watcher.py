@@ -233,7 +233,7 @@ class ContainerWatcher:
         reference = job.reference
         try:
             container = await self.api.inspect(reference)
-        except (FileNotFoundError, ConnectionRefusedError):
+        except FileNotFoundError, ConnectionRefusedError:
             if not self._tracker.is_tracked(id_):
                 raise
             await self._tracker.handle_unknown(id_, is_unreachable=True)

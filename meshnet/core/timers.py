@@ -6,9 +6,6 @@ import enum
 import heapq
 import math
 from collections.abc import Hashable
-from typing import Generic, TypeVar
-
-K = TypeVar("K", bound=Hashable)
 
 STALL_THRESHOLD_S = 0.1
 """A timer this late means that this process stalled, so a timeout may not be the peer's fault."""
@@ -41,7 +38,7 @@ class TimerKey(enum.Enum):
     __hash__ = object.__hash__  # Enum.__hash__ is implemented in Python.
 
 
-class Timers(Generic[K]):
+class Timers[K: Hashable]:
     """A priority queue with one deadline per key; setting a key again replaces its deadline."""
 
     __slots__ = ("_deadlines", "_heap", "_serial")

@@ -5,15 +5,12 @@ from __future__ import annotations
 import functools
 import ipaddress
 from collections.abc import Hashable
-from typing import Generic, TypeVar
-
-K = TypeVar("K", bound=Hashable)
 
 # An attacker with more source addresses than this occasionally gets a fresh bucket.
 MAX_BUCKETS = 4096
 
 
-class TokenBuckets(Generic[K]):
+class TokenBuckets[K: Hashable]:
     """One token bucket per key, refilled at ``per_s`` up to ``burst``, with LRU eviction."""
 
     __slots__ = ("_buckets", "_burst", "_per_s", "refused_at")

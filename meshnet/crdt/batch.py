@@ -3,19 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
+from typing import Any, Concatenate
 
 from meshnet.crdt.base import Lattice, Operation, check_mutator
 from meshnet.crdt.dots import Origin
-
-LatticeT = TypeVar("LatticeT", bound=Lattice[Any])
-P = ParamSpec("P")
 
 # The writer's event loop is blocked while it applies a batch, and must not be taken for dead.
 MAX_BATCH_OPERATIONS = 10_000
 
 
-class Batch(Generic[LatticeT]):
+class Batch[LatticeT: Lattice[Any]]:
     """A mutator that runs several others in order. Each sees the effect of the earlier ones.
 
         batch = Batch()
@@ -32,7 +29,7 @@ class Batch(Generic[LatticeT]):
     def __len__(self) -> int:
         return len(self._operations)
 
-    def add(
+    def add[**P](
         self,
         mutator: Callable[Concatenate[LatticeT, Origin, P], LatticeT],
         *args: P.args,

@@ -15,7 +15,6 @@ from meshnet.crdt.base import (
     KeyChange,
     Lattice,
     MapItems,
-    T,
     check_value,
     equals_plain_mapping,
 )
@@ -40,7 +39,7 @@ class OrSet(ObservedRemove[ElementChange], AbstractSet[str]):
     _is_collectable = True
 
     @classmethod
-    def _from_iterable(cls, elements: Iterable[T]) -> frozenset[T]:
+    def _from_iterable[T](cls, elements: Iterable[T]) -> frozenset[T]:
         return frozenset(elements)
 
     def __eq__(self, other: object) -> bool:
@@ -103,7 +102,7 @@ class OrMap(ObservedRemove[KeyChange], Mapping[str, bytes]):
     def get(self, key: str) -> bytes | None: ...
 
     @overload
-    def get(self, key: str, default: T) -> bytes | T: ...
+    def get[T](self, key: str, default: T) -> bytes | T: ...
 
     def get(self, key: str, default: object = None) -> object:
         """Return the value of ``key``, or ``default`` if the map lacks it."""

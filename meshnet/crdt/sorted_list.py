@@ -6,10 +6,9 @@ from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterator
 from itertools import chain, islice
 from operator import itemgetter
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 # An int or a tuple of comparable values.
-T = TypeVar("T", bound=Any)
 
 # Shifting this many pointers costs less than the binary search.
 CHUNK_ITEMS = 512
@@ -17,7 +16,7 @@ CHUNK_ITEMS = 512
 _LAST = itemgetter(-1)
 
 
-class SortedList(Generic[T]):
+class SortedList[T: Any]:
     """A sorted list of distinct items. An update takes two binary searches and shifts one chunk."""
 
     __slots__ = ("_chunks",)

@@ -9,7 +9,6 @@ from typing import Any, NoReturn, get_args, get_origin
 
 from meshnet.schema import (
     ValidationError,
-    ValueT,
     build_unknown_error,
     format_name,
     get_annotations,
@@ -21,7 +20,9 @@ from meshnet.values import Value
 _BOOLEANS = {"1": True, "true": True, "0": False, "false": False}
 
 
-def read_parameters(kind: type[ValueT], values: Mapping[str, list[str]], body: bytes) -> ValueT:
+def read_parameters[ValueT: Value](
+    kind: type[ValueT], values: Mapping[str, list[str]], body: bytes
+) -> ValueT:
     """Parse a request's query and JSON body into ``kind``. Raises ValidationError.
 
     Unknown query parameters are ignored, because other layers read the same query.

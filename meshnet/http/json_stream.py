@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
-from typing import TypeVar
 
 from meshnet.errors import DeliveryError, MembershipError, StateError
 from meshnet.http.messages import (
@@ -19,8 +18,6 @@ from meshnet.http.messages import (
     Stream,
 )
 
-T = TypeVar("T")
-
 # About 1 ms of work, during which frames are delayed.
 _ROWS_PER_BATCH = 50
 
@@ -30,7 +27,7 @@ def stream_json(report: Mapping[str, object]) -> Stream:
     return Stream(_encode(report), JSON)
 
 
-def stream_report(
+def stream_report[T](
     handler: Callable[[T, Request], Awaitable[Mapping[str, object]]],
 ) -> Callable[[T, Request], Awaitable[object]]:
     """Stream the report of a route's handler, and raise Refused for its errors."""
@@ -54,7 +51,7 @@ def stream_report(
     return handle
 
 
-async def _encode(report: Mapping[str, object]) -> AsyncGenerator[bytes, None]:
+async def _encode(report: Mapping[str, object]) -> AsyncGenerator[bytes]:
     for number, (key, value) in enumerate(report.items()):
         head = f"{', ' if number else '{'}{json.dumps(key)}: "
         if not isinstance(value, list):

@@ -12,11 +12,8 @@ from __future__ import annotations
 
 import json
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
-from typing import TypeVar
 
 from meshnet.values import Value
-
-ValueT = TypeVar("ValueT", bound=Value)
 
 # Status codes, duplicated because http.HTTPStatus is slow to import.
 OK = 200
@@ -87,7 +84,7 @@ class Request(Value):
         """The query parameters, with the last value of each repeated one."""
         return {key: values[-1] for key, values in self.values.items()}
 
-    def read(self, kind: type[ValueT]) -> ValueT:
+    def read[ValueT: Value](self, kind: type[ValueT]) -> ValueT:
         """Parse and validate the request's parameters as an instance of the `Value` class ``kind``.
 
         They come from the query string and the JSON body together. Only a GET may have unknown
@@ -116,7 +113,7 @@ class Answer(Value):
 class Stream(Value):
     """A streaming HTTP response, sent until ``parts`` ends or the client disconnects."""
 
-    parts: AsyncGenerator[bytes, None]
+    parts: AsyncGenerator[bytes]
     content_type: str = BINARY
     headers: tuple[tuple[str, str], ...] = ()
 

@@ -48,7 +48,7 @@ async def call_handler(handler: Handler, request: Request) -> Answer | Stream:
         return build_error_response(Refused(BAD_GATEWAY, str(error)))
     except MeshError as error:
         return build_error_response(Refused(CONFLICT, str(error)))
-    except (Exception, SystemExit):  # A handler must not exit the node.
+    except Exception, SystemExit:  # A handler must not exit the node.
         _log.exception("request failed")
         return build_error_response(Refused(FAILED, f"{request.path} failed; see the node's log"))
 

@@ -90,12 +90,8 @@ class HttpServer:
                 async with asyncio.timeout(self._timeout_s):
                     writer.close()
                     await writer.wait_closed()
-        except (TimeoutError, OSError):
+        except TimeoutError, OSError:
             pass  # The client stalled or disconnected.
-        except asyncio.CancelledError:
-            # The task ends here. Python 3.11.7's stream server logs a traceback for a cancelled
-            # task, so clients could flood the log by evicting each other.
-            pass
         except Exception:
             _log.exception("request failed")
         finally:

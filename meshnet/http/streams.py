@@ -105,7 +105,7 @@ class Feed:
         """The number of seconds for which the server-sent event feed has had no subscribers."""
         return 0.0 if self._subscribers else time.monotonic() - self._idle_since
 
-    async def _parts(self, last_event_id: str) -> AsyncGenerator[bytes, None]:
+    async def _parts(self, last_event_id: str) -> AsyncGenerator[bytes]:
         self._subscribers += 1
         try:
             position = self._parse_position(last_event_id)

@@ -88,7 +88,7 @@ def parse_alias(alias: str) -> Attachment | None:
             tuple(map(str, later[1])) if len(later) > 1 else (),
             len(later) > 2 and bool(later[2]),
         )
-    except (ValueError, TypeError, OverflowError):
+    except ValueError, TypeError, OverflowError:
         return None
 
 

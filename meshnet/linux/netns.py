@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import os
-import sys
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -19,8 +18,7 @@ LOCK_DIR = Path("/run/meshnet")
 LOCK_PATTERN = "netns-*.lock"
 # An attach holds the lock for well under a second, unless it is waiting for an address.
 LOCK_TIMEOUT_S = 15.0
-# linux/sched.h, linux/nsfs.h
-_CLONE_NEWNET = 0x40000000
+# linux/nsfs.h
 _NS_GET_NSTYPE = 0xB703
 
 
@@ -40,7 +38,7 @@ class NetworkNamespace:
             kind = fcntl.ioctl(self.descriptor, _NS_GET_NSTYPE)
         except OSError:
             kind = 0
-        if kind != _CLONE_NEWNET:
+        if kind != os.CLONE_NEWNET:
             os.close(self.descriptor)
             raise OSError(errno.EINVAL, f"{path} is not a network namespace")
         self.inode = os.fstat(self.descriptor).st_ino
@@ -89,17 +87,8 @@ class NetworkNamespace:
     def entered(self) -> Iterator[None]:
         """Enter the network namespace in this thread, for sockets and sysctls. Raises OSError."""
         with NetworkNamespace(CURRENT_NETNS) as original:
-            self._enter()
+            os.setns(self.descriptor, os.CLONE_NEWNET)
             try:
                 yield
             finally:
-                original._enter()
-
-    def _enter(self) -> None:
-        if sys.version_info >= (3, 12):
-            os.setns(self.descriptor, _CLONE_NEWNET)
-        else:
-            import ctypes
-
-            if ctypes.CDLL(None, use_errno=True).setns(self.descriptor, _CLONE_NEWNET) != 0:
-                raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+                os.setns(original.descriptor, os.CLONE_NEWNET)

@@ -54,7 +54,7 @@ def route_domain(
         for option in _DISABLED_OPTIONS:
             _resolvectl(option, device, "no")
         _resolvectl("dns", device, *servers)
-    except (TapError, OSError):
+    except TapError, OSError:
         revert_link_dns(device)
         raise
 

@@ -7,7 +7,6 @@ host that the user can see. Root must not open such a path with its own privileg
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import errno
 import fcntl
 import os
@@ -21,8 +20,7 @@ from typing import NamedTuple, NoReturn
 
 from meshnet.errors import ConfigError
 
-# linux/sched.h, linux/nsfs.h
-_CLONE_NEWUSER = 0x10000000
+# linux/nsfs.h
 _NS_GET_USERNS, _NS_GET_PARENT, _NS_GET_OWNER_UID = 0xB701, 0xB702, 0xB704
 _CURRENT_USERNS = Path("/proc/self/ns/user")
 # The owner can stall the child indefinitely, with SIGSTOP or a FUSE file system.
@@ -134,9 +132,7 @@ def _become_owner(userns: UserNamespace, groups: list[int]) -> None:
     """Enter a user namespace and assume its lowest ids, as its owner can. Raises ConfigError."""
     try:
         os.setgroups(groups)  # The namespace may deny setgroups(2).
-        # `os.setns` requires Python 3.12.
-        if ctypes.CDLL(None, use_errno=True).setns(userns.descriptor, _CLONE_NEWUSER) != 0:
-            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+        os.setns(userns.descriptor, os.CLONE_NEWUSER)
         # setns(2) drops the host's capabilities, but uid 0 would still own root's files.
         gid, uid = _read_lowest_id("gid_map"), _read_lowest_id("uid_map")
         os.setresgid(gid, gid, gid)

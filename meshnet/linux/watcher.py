@@ -6,12 +6,10 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import AsyncIterator, Callable
-from typing import Self, TypeVar
+from typing import Self
 
 from meshnet._util.ticks import compute_poll_delay
 from meshnet.linux.monitor import Changes, ChangeSocket
-
-T = TypeVar("T")
 
 # A new address and its routes produce a dozen messages; this delay batches them into one poll.
 DEBOUNCE_S = 0.05
@@ -90,7 +88,7 @@ class ChangeWatcher:
         _log.warning("changes of addresses are noticed late", extra={"reason": reason})
 
 
-async def poll(read: Callable[[], T], watcher: ChangeWatcher) -> AsyncIterator[T]:
+async def poll[T](read: Callable[[], T], watcher: ChangeWatcher) -> AsyncIterator[T]:
     """Yield host network state from ``read`` now, then after each change or poll interval.
 
     If ``read`` raises OSError, skip that result and log once until it succeeds again.

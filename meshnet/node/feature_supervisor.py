@@ -7,7 +7,7 @@ import contextlib
 import json
 import logging
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from meshnet._util.backoff import compute_backoff_s
 from meshnet.aio import clock
@@ -44,7 +44,6 @@ READY_TIMEOUT_S = 30.0
 _POLL_INTERVAL_S = 0.1
 _STILL_STARTING = "still starting"
 
-T = TypeVar("T")
 
 _log = logging.getLogger("meshnet")
 
@@ -184,7 +183,7 @@ class FeatureSupervisor:
                         self._set_failure(name, "")
         return report
 
-    def shared(
+    def shared[T](
         self, make: Callable[[Node], contextlib.AbstractAsyncContextManager[T]]
     ) -> Shared[T]:
         if make not in self._shared:
@@ -279,7 +278,7 @@ class FeatureSupervisor:
         )
 
 
-class SharedObject(Generic[T]):
+class SharedObject[T]:
     """A singleton that several features share: it starts on first use and closes with ``stack``."""
 
     def __init__(

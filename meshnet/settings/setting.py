@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Generic, TypeVar, cast
-
-T = TypeVar("T")
+from typing import Any, cast
 
 _KINDS = (bool, int, float, Path, tuple, str)
 
 
-class Setting(Generic[T]):
+class Setting[T]:
     """A setting: ``--NAME`` on the command line, ``MESHNET_NAME`` in the environment, a TOML key.
 
     >>> Setting("notices-limit", 100, "maximum number of notices").variable
@@ -110,7 +108,7 @@ class Settings:
         self._values = {setting.name: setting.default for setting in table} | dict(given)
         self.table = tuple(table)
 
-    def __getitem__(self, setting: Setting[T]) -> T:
+    def __getitem__[T](self, setting: Setting[T]) -> T:
         if setting.name in self._values:
             return cast("T", self._values[setting.name])
         return setting.default
@@ -124,7 +122,7 @@ class Settings:
         """Return the settings whose values differ in ``others``."""
         return [setting for setting in self.table if self[setting] != others[setting]]
 
-    def replaced(self, setting: Setting[T], value: T) -> Settings:
+    def replaced[T](self, setting: Setting[T], value: T) -> Settings:
         """Return a copy of the settings in which ``setting`` has ``value``."""
         return Settings(self._values | {setting.name: value}, self.table)
 

@@ -272,7 +272,7 @@ class FileJournal:
         """Return the journal's recorded length, or 0 if it has none."""
         try:
             return int(get_attribute(self._path, _SYNCED_BYTES))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return 0
 
     def _ensure_journal(self, follows: int) -> None:

@@ -14,7 +14,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Self, TypeVar
+from typing import Self
 
 from meshnet._platform.files import lock_file, open_file, set_mode, sync_directory
 from meshnet.errors import LocalProtocolError, StateError
@@ -28,8 +28,6 @@ from meshnet.store.journal_names import check_journal_name
 from meshnet.store.owner import read_owner, write_owner
 from meshnet.store.pins import PINS_FILE, parse_pin_records
 from meshnet.store.target_notes import TARGET_NOTES_FILE, parse_target_notes
-
-T = TypeVar("T")
 
 LOCK_FILE = "lock"
 
@@ -207,7 +205,9 @@ class FileState:
         except OSError as error:
             raise StateError(f"cannot write {path}: {error.strerror}") from error
 
-    def _load(self, name: str, parse: Callable[[bytes], T], remedy: str = "remove it") -> T | None:
+    def _load[T](
+        self, name: str, parse: Callable[[bytes], T], remedy: str = "remove it"
+    ) -> T | None:
         """Parse a state file; return None if it is missing or was set aside as damaged."""
         path = self.directory / name
         if (content := read_file(path)) is None:

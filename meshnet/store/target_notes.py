@@ -42,7 +42,7 @@ def read_target_notes(state_dir: Path) -> TargetNotes:
     """Return the recorded notes; none if the file is missing, unreadable or damaged."""
     try:
         return parse_target_notes(read_file(state_dir / TARGET_NOTES_FILE) or b"")
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return NO_NOTES
 
 

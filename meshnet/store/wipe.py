@@ -139,10 +139,10 @@ def _is_journal_file(path: Path) -> bool:
 
 
 def _is_missing(directory: Path) -> bool:
-    """Return True if no such directory exists. Python 3.14's `is_dir` would also hide EACCES."""
+    """Return True if no such directory exists. `Path.is_dir` would also hide EACCES."""
     try:
         return not stat.S_ISDIR(directory.stat().st_mode)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return True
     except OSError:  # Locking the directory reports the cause.
         return False

@@ -18,29 +18,23 @@ from collections.abc import (
     ValuesView,
 )
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, cast, overload
+from typing import Any, Concatenate, Protocol, cast, overload
 
 from meshnet.aio.channel import Channel as AsyncChannel
 from meshnet.aio.config import MeshConfig
-from meshnet.aio.mesh import EventT
 from meshnet.aio.mesh import Mesh as AsyncMesh
 from meshnet.aio.replication import is_successful_exit
 from meshnet.aio.rpc import Question
 from meshnet.aio.shared_map import BYTES, Codec, MapChange
 from meshnet.aio.shared_map import Map as AsyncMap
 from meshnet.aio.tagged_peers import Peer
-from meshnet.crdt.base import ChangeT, Lattice
+from meshnet.crdt.base import Lattice
 from meshnet.crdt.dots import Origin
 from meshnet.errors import DeliveryError
 from meshnet.events import MeshEvent, MessageReceived
 from meshnet.ids import PeerName
 from meshnet.ports import StatePort
 from meshnet.sync.portal import ClosedError, ForkedError, Portal
-
-P = ParamSpec("P")
-T = TypeVar("T")
-T_co = TypeVar("T_co", covariant=True)
-LatticeT = TypeVar("LatticeT", bound=Lattice[Any])
 
 # The threads for one RPC topic. `ThreadPoolExecutor` has the same upper limit by default.
 MAX_HANDLER_THREADS = 32
@@ -126,7 +120,7 @@ class Mesh(Portal[AsyncMesh]):
     def events(self) -> Subscription[MeshEvent]: ...
 
     @overload
-    def events(self, *kinds: type[EventT]) -> Subscription[EventT]: ...
+    def events[EventT: MeshEvent](self, *kinds: type[EventT]) -> Subscription[EventT]: ...
 
     def events(self, *kinds: type[Any]) -> Subscription[Any]:
         """Subscribe to the current state and the later events; see `meshnet.Mesh.events`."""
@@ -142,7 +136,7 @@ class Mesh(Portal[AsyncMesh]):
     ) -> Map[bytes]: ...
 
     @overload
-    def map(
+    def map[T](
         self, name: str, codec: Codec[T], *, timeout_s: float = 10.0, allow_offline: bool = False
     ) -> Map[T]: ...
 
@@ -160,7 +154,7 @@ class Mesh(Portal[AsyncMesh]):
         )
         return Map(self, opened)
 
-    def channel(self, name: str, kind: type[LatticeT]) -> Channel[LatticeT]:
+    def channel[LatticeT: Lattice[Any]](self, name: str, kind: type[LatticeT]) -> Channel[LatticeT]:
         """Open a replicated CRDT; see `meshnet.Mesh.channel`."""
         return Channel(self, self.call(lambda mesh: mesh.channel(name, kind)))
 
@@ -230,7 +224,7 @@ class Mesh(Portal[AsyncMesh]):
                 pool.shutdown(wait=False, cancel_futures=True)
 
     @contextlib.contextmanager
-    def _enter(
+    def _enter[T](
         self, create: Callable[[AsyncMesh], contextlib.AbstractAsyncContextManager[T]]
     ) -> Iterator[T]:
         """Keep an asynchronous context entered on the loop during a ``with`` block."""
@@ -242,7 +236,7 @@ class Mesh(Portal[AsyncMesh]):
                 self.call(lambda _: stack.aclose())
 
 
-class Map(Mapping[str, T]):
+class Map[T](Mapping[str, T]):
     """A thread-safe shared dictionary, which `Mesh.map` returns; see `meshnet.Map`.
 
     It also supports ``map[key] = value`` and ``del map[key]``. Iteration and views use a snapshot.
@@ -305,19 +299,19 @@ class Map(Mapping[str, T]):
         return Subscription(self._mesh, self._mesh.call(lambda _: self._shared.watch(prefix)))
 
 
-class _Source(Protocol[T_co]):
+class _Source[T](Protocol):
     """The structural type from which type checkers infer a channel's value and change types."""
 
-    def snapshot(self) -> T_co: ...
+    def snapshot(self) -> T: ...
 
 
-class Channel(Generic[LatticeT]):
+class Channel[LatticeT: Lattice[Any]]:
     """A thread-safe handle for one replicated CRDT, which `Mesh.channel` returns."""
 
     def __init__(self, mesh: Mesh, channel: AsyncChannel[LatticeT]) -> None:
         self._mesh, self._channel = mesh, channel
 
-    def read(self, function: Callable[[LatticeT], T]) -> T:
+    def read[T](self, function: Callable[[LatticeT], T]) -> T:
         """Return ``function(value)``, as in ``read(len)``, without copying the CRDT.
 
         The value does not change meanwhile, because ``function`` runs on the event loop. It must
@@ -335,7 +329,7 @@ class Channel(Generic[LatticeT]):
 
         return self._mesh.call(read_value)
 
-    def get(self: _Source[Mapping[str, T]], key: str) -> T | None:
+    def get[T](self: _Source[Mapping[str, T]], key: str) -> T | None:
         """Return the value of ``key`` in a map, or None if it is absent. This copies nothing."""
         return cast("Channel[Any]", self).read(lambda value: cast("T | None", value.get(key)))
 
@@ -343,7 +337,7 @@ class Channel(Generic[LatticeT]):
         """Return a copy of the whole CRDT, which later updates do not change."""
         return self.read(lambda value: value.copy())
 
-    def update(
+    def update[**P](
         self,
         mutator: Callable[Concatenate[LatticeT, Origin, P], LatticeT],
         *args: P.args,
@@ -356,13 +350,13 @@ class Channel(Generic[LatticeT]):
         """Wait until the value includes all stored and received writes. Raises TimeoutError."""
         self._mesh.call(lambda _: self._channel.wait_consistent(), timeout_s=timeout_s)
 
-    def changes(self: _Source[Lattice[ChangeT]]) -> Subscription[ChangeT]:
+    def changes[ChangeT](self: _Source[Lattice[ChangeT]]) -> Subscription[ChangeT]:
         """Subscribe to the changes that follow this call; see `meshnet.Channel.changes`."""
         this = cast("Channel[Lattice[ChangeT]]", self)
         return Subscription(this._mesh, this._mesh.call(lambda _: this._channel.changes()))
 
 
-class Subscription(Generic[T]):
+class Subscription[T]:
     """A blocking iterator over ``stream`` that ends when ``mesh`` closes. Drop it to cancel it."""
 
     def __init__(self, mesh: Mesh, stream: AsyncIterator[T]) -> None:
@@ -380,5 +374,5 @@ class Subscription(Generic[T]):
         """Return the next item, or None after the end. A TimeoutError loses no item."""
         try:
             return self._mesh.call(lambda _: anext(self._stream), timeout_s=timeout_s)
-        except (StopAsyncIteration, ClosedError):
+        except StopAsyncIteration, ClosedError:
             return None

@@ -9,13 +9,10 @@ import os
 import threading
 from collections.abc import Awaitable, Callable
 from queue import Empty, SimpleQueue
-from typing import Any, Generic, Self, TypeVar, overload
+from typing import Any, Self, overload
 
 from meshnet._platform.loops import create_background_loop
 from meshnet.errors import LocalProtocolError
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 # A signal that arrives just before a wait, or on another thread, does not interrupt that wait.
 # On Windows, no signal does.
@@ -30,7 +27,7 @@ class ForkedError(LocalProtocolError):
     """The portal's thread exists only in an ancestor of this process."""
 
 
-class Portal(Generic[T]):
+class Portal[T]:
     """The base class of `Mesh` and `Overlay`: a thread that runs an async context manager.
 
     The constructor enters ``manager``. `close`, or the end of a ``with`` block, exits it.
@@ -80,12 +77,12 @@ class Portal(Generic[T]):
             raise self._failure
 
     @overload
-    def call(
+    def call[R](
         self, function: Callable[[T], Awaitable[R]], *, timeout_s: float | None = None
     ) -> R: ...
 
     @overload
-    def call(self, function: Callable[[T], R], *, timeout_s: float | None = None) -> R: ...
+    def call[R](self, function: Callable[[T], R], *, timeout_s: float | None = None) -> R: ...
 
     def call(self, function: Callable[[T], Any], *, timeout_s: float | None = None) -> Any:
         """Pass the asynchronous object to ``function`` on its loop, and return the awaited result.
@@ -191,7 +188,7 @@ def _wait(event: threading.Event) -> None:
         pass
 
 
-def _receive(queue: SimpleQueue[T]) -> T:
+def _receive[T](queue: SimpleQueue[T]) -> T:
     while True:
         try:
             return queue.get(timeout=_SIGNAL_POLL_S)

@@ -7,7 +7,7 @@ removals of elements never added. The value pools are small, so that generated s
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from hypothesis import strategies as st
 
@@ -17,7 +17,6 @@ from meshnet.crdt.lww import LwwMap, LwwRegister
 from meshnet.crdt.orset import OrMap, OrSet
 from meshnet.ids import PeerName
 
-L = TypeVar("L", bound=Lattice[Any])
 Entries = Mapping[bytes, bytes]
 """A CRDT's encoded entries, by encoded key."""
 
@@ -83,12 +82,12 @@ _ENTRIES: dict[type[Lattice[Any]], st.SearchStrategy[Entries]] = {
 }
 
 
-def parts(kind: type[L], writer: PeerName) -> st.SearchStrategy[L]:
+def parts[L: Lattice[Any]](kind: type[L], writer: PeerName) -> st.SearchStrategy[L]:
     """Generate states of the CRDT ``kind`` that ``writer`` alone can produce."""
     return _ENTRIES[kind].map(lambda entries: kind.from_entries(entries, writer))
 
 
-def states(kind: type[L]) -> st.SearchStrategy[L]:
+def states[L: Lattice[Any]](kind: type[L]) -> st.SearchStrategy[L]:
     """Generate states of the CRDT ``kind`` that merge one state from each test writer."""
 
     def join(writer_states: tuple[L, ...]) -> L:

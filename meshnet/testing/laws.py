@@ -13,20 +13,18 @@ from __future__ import annotations
 import copy
 import itertools
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from meshnet.crdt.base import MAX_COUNTER, MAX_ENTRY_KEY_BYTES, KeyedLattice, Lattice
 from meshnet.crdt.dots import Origin
 from meshnet.ids import PeerName
 from meshnet.wire.cursor import MalformedError
 
-L = TypeVar("L", bound=Lattice[Any])
-
 _MAX_STATES = 4
 _OVERSIZED_ENTRY = (b"\xff" * (MAX_ENTRY_KEY_BYTES + 1), b"")
 
 
-def check_lattice_laws(states: Sequence[L]) -> None:
+def check_lattice_laws[L: Lattice[Any]](states: Sequence[L]) -> None:
     """Check the join-semilattice laws on one to four states or deltas of one CRDT.
 
     Joins must be commutative, associative, idempotent and monotone, and the in-place `apply` must
@@ -49,7 +47,7 @@ def check_lattice_laws(states: Sequence[L]) -> None:
     _check_unchanged(states, before)
 
 
-def check_fragment_laws(
+def check_fragment_laws[L: Lattice[Any]](
     writer: PeerName,
     fragment: L,
     delta: L,
@@ -85,7 +83,7 @@ def _check_equality(state: Lattice[Any]) -> None:
     assert state.copy() == state, f"copy differs: {state.copy()} of {state}"
 
 
-def _check_arguments(a: L, b: L) -> None:
+def _check_arguments[L: Lattice[Any]](a: L, b: L) -> None:
     # Use deepcopy, so that a faulty `copy` method cannot hide a mutated argument.
     before = copy.deepcopy([a, b])
     a.merge(b)
@@ -108,7 +106,7 @@ def _check_identity_and_idempotence(state: Lattice[Any]) -> None:
     assert again == state, f"not idempotent: applying {state} to itself gave {again}"
 
 
-def _check_pair(a: L, b: L) -> None:
+def _check_pair[L: Lattice[Any]](a: L, b: L) -> None:
     joined = a.merge(b)
     assert joined == b.merge(a), f"not commutative: {a} v {b} = {joined}, but {b.merge(a)}"
     for part in (a, b):
@@ -134,7 +132,7 @@ def _check_pair(a: L, b: L) -> None:
     assert applied == joined, f"not idempotent: {b} applied twice gave {applied}, not {joined}"
 
 
-def _check_parts(state: L, delta: L, joined: L) -> None:
+def _check_parts[L: Lattice[Any]](state: L, delta: L, joined: L) -> None:
     """Check that applying a CRDT delta incrementally terminates, and gives the same state."""
     growing = state.copy()
     while (part := growing.part_of(delta, 1)) is not delta:
@@ -146,7 +144,7 @@ def _check_parts(state: L, delta: L, joined: L) -> None:
     assert growing == joined, f"applying {delta} in parts gave {growing}, not {joined}"
 
 
-def _check_any_order(states: Sequence[L]) -> None:
+def _check_any_order[L: Lattice[Any]](states: Sequence[L]) -> None:
     """Check CRDT convergence when deltas are reordered, duplicated or replaced by full state."""
     end = _join(states)
     for order in itertools.permutations(states):
@@ -161,12 +159,12 @@ def _check_any_order(states: Sequence[L]) -> None:
         assert late == end, f"the full state does not repair lost deltas: {late}, not {end}"
 
 
-def _check_unchanged(states: Sequence[L], before: Sequence[L]) -> None:
+def _check_unchanged[L: Lattice[Any]](states: Sequence[L], before: Sequence[L]) -> None:
     for state, was in zip(states, before, strict=True):
         assert state == was, f"an argument was mutated: {was} became {state}"
 
 
-def _check_entries(writer: PeerName, state: L) -> None:
+def _check_entries[L: Lattice[Any]](writer: PeerName, state: L) -> None:
     kind = type(state)
     entries = state.to_entries(writer)
     decoded = kind.from_entries(entries, writer)
@@ -182,7 +180,9 @@ def _check_entries(writer: PeerName, state: L) -> None:
         assert joined == state, f"entries are not independent: {joined}, not {state}"
 
 
-def _check_bad_entry(writer: PeerName, state: L, key: bytes, value: bytes | None) -> None:
+def _check_bad_entry[L: Lattice[Any]](
+    writer: PeerName, state: L, key: bytes, value: bytes | None
+) -> None:
     """Check that an invalid CRDT entry is reported, and hides no valid entry in any position."""
     kind = type(state)
     good, bad = state.to_entries(writer), {key: value}
@@ -200,7 +200,7 @@ def _check_bad_entry(writer: PeerName, state: L, key: bytes, value: bytes | None
     raise AssertionError(f"an invalid entry was accepted: {key!r}: {value!r}")
 
 
-def _check_publish(writer: PeerName, fragment: L, delta: L, whole: L) -> None:
+def _check_publish[L: Lattice[Any]](writer: PeerName, fragment: L, delta: L, whole: L) -> None:
     own, stored = fragment.copy(), _StoredEntries(fragment.to_entries(writer))
     changed = own.publish(delta, writer)
     stored.write(changed)
@@ -215,12 +215,12 @@ def _check_publish(writer: PeerName, fragment: L, delta: L, whole: L) -> None:
     assert whole.merge(own) == known, f"the fragment is incomplete: {whole.merge(own)}, not {known}"
 
 
-def _take_first_half(fragment: L, writer: PeerName) -> L:
+def _take_first_half[L: Lattice[Any]](fragment: L, writer: PeerName) -> L:
     entries = sorted(fragment.to_entries(writer).items())
     return type(fragment).from_entries(dict(entries[: len(entries) // 2]), writer)
 
 
-def _check_settle(writer: PeerName, fragment: L, whole: L, about: L) -> None:
+def _check_settle[L: Lattice[Any]](writer: PeerName, fragment: L, whole: L, about: L) -> None:
     own, stored = fragment.copy(), _StoredEntries(fragment.to_entries(writer))
     replica, witness = whole.copy(), copy.deepcopy(whole)
     changed = own.settle(whole, writer, about)
@@ -234,7 +234,7 @@ def _check_settle(writer: PeerName, fragment: L, whole: L, about: L) -> None:
     assert (changes, replica) == ([], whole), f"settle has a visible effect: {changes}, {replica}"
 
 
-def _check_retire(writer: PeerName, whole: L) -> None:
+def _check_retire[L: Lattice[Any]](writer: PeerName, whole: L) -> None:
     """Check that condensing a CRDT writer's old incarnations is invisible and idempotent."""
     origin, replica = Origin(writer, MAX_COUNTER), whole.copy()
     delta = whole.retire(origin)
@@ -261,7 +261,7 @@ class _StoredEntries:
                 self.entries[key] = value
 
 
-def _join(states: Sequence[L]) -> L:
+def _join[L: Lattice[Any]](states: Sequence[L]) -> L:
     whole = type(states[0])()
     for state in states:
         whole.apply(state)

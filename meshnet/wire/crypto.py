@@ -117,7 +117,7 @@ def _has_arm_aes_instructions() -> bool:
 
     try:
         return bool(ctypes.CDLL(sodium.__file__).sodium_runtime_has_armcrypto())
-    except (OSError, AttributeError):  # Another build may not export the function.
+    except OSError, AttributeError:  # Another build may not export the function.
         return False
 
 

@@ -246,8 +246,7 @@ class _SodiumSlots(Slots):
     ) -> None:
         super().__init__(memory, stride)
         self._bindings = bindings
-        # Before 3.12.7, Python crashes if it collects a memoryview that is exported (gh-77894). So
-        # only `_view` pins the buffer, and the addition yields a pointer that holds no export.
+        # Only `_view` pins the buffer: the addition yields a pointer that holds no export.
         self._base = bindings.from_buffer(bindings.memory, memory) + 0
         self._starts = range(0, len(memory) // stride * stride, stride)
         self._key = bytearray(_ZERO_KEY)
@@ -371,7 +370,7 @@ def _load_bindings() -> _SodiumBindings | None:
             {number: getattr(lib, f"{name}_decrypt") for number, name in _PRIVATE_NAMES.items()},
         )
         return bindings if _self_test(bindings) else None
-    except (ImportError, AttributeError, TypeError):
+    except ImportError, AttributeError, TypeError:
         return None
 
 

@@ -141,5 +141,5 @@ def parse_roster_message(message: bytes) -> tuple[RosterMessage, bytes]:
         raise MalformedError(f"roster message of {len(message)} bytes")
     try:
         return RosterMessage(message[0]), message[1:]
-    except (IndexError, ValueError):
+    except IndexError, ValueError:
         raise MalformedError("unknown type of roster message") from None

@@ -6,7 +6,6 @@ A host's state is in its directory, so that any process can control the host.
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import hashlib
 import os
 import signal
@@ -16,16 +15,11 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import IO, TypeVar
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 CONTROLLERS = {"blkio", "cpu", "cpuacct", "cpuset", "devices", "freezer", "memory", "pids"}
 TIMEOUT_S = 180.0
 """The default for every wait. It only bounds a failing test, so it allows for a busy machine."""
 _MIN_POLL_S, _MAX_POLL_S = 0.2, 2.0
-_CLONE_NEWNET = 0x40000000
 _NAMESPACES = ("--mount", "--uts", "--ipc", "--net", "--pid", "--cgroup")
 _INIT = Path(__file__).with_name("host_init.sh")
 
@@ -45,7 +39,7 @@ def run(*command: object, stdin: str = "", check: bool = True) -> str:
     return done.stdout
 
 
-def wait_until(condition: Callable[[], T], what: str, timeout_s: float = TIMEOUT_S) -> T:
+def wait_until[T](condition: Callable[[], T], what: str, timeout_s: float = TIMEOUT_S) -> T:
     """Poll ``condition`` until it returns a true value, and return that value.
 
     A failed command, assertion or socket operation counts as false. Raises TimeoutError.
@@ -64,7 +58,7 @@ def wait_until(condition: Callable[[], T], what: str, timeout_s: float = TIMEOUT
         time.sleep(min(max(_MIN_POLL_S, 3 * (time.monotonic() - started)), _MAX_POLL_S))
 
 
-def map_concurrently(function: Callable[[T], R], items: Iterable[T]) -> list[R]:
+def map_concurrently[T, R](function: Callable[[T], R], items: Iterable[T]) -> list[R]:
     with ThreadPoolExecutor(8) as pool:
         return list(pool.map(function, items))
 
@@ -82,21 +76,15 @@ def find_own_cgroups() -> dict[str, Path]:
 @contextlib.contextmanager
 def enter_network(pid: int) -> Iterator[None]:
     """Move the calling thread into the network namespace of a process, within the context."""
-
-    def enter(namespace: IO[bytes]) -> None:
-        # `os.setns` requires Python 3.12.
-        if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), _CLONE_NEWNET):
-            raise OSError(ctypes.get_errno(), "setns failed")
-
     with (
         Path("/proc/thread-self/ns/net").open("rb") as original,
         Path(f"/proc/{pid}/ns/net").open("rb") as target,
     ):
-        enter(target)
+        os.setns(target, os.CLONE_NEWNET)
         try:
             yield
         finally:
-            enter(original)
+            os.setns(original, os.CLONE_NEWNET)
 
 
 def open_socket(pid: int, *arguments: int) -> socket.socket:

@@ -158,6 +158,6 @@ def _is_init(pid: int) -> bool:
     """Return True if the process has PID 1 in its own namespace."""
     try:
         status = Path(f"/proc/{pid}/status").read_text()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False  # A short-lived child has exited.
     return re.search(r"^NSpid:.*\t1$", status, re.M) is not None

@@ -219,7 +219,7 @@ PROGRAMS = {
 @pytest.mark.slow
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_program(name):
-    # Python 3.12 warns about each fork of a process that has threads.
+    # Python warns about each fork of a process that has threads.
     command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c"]
     source = PRELUDE + textwrap.dedent(PROGRAMS[name])
     result = subprocess.run([*command, source], capture_output=True, text=True, timeout=TIMEOUT_S)

@@ -76,7 +76,7 @@ def open_stream(client, address, port=80):
 def is_reset(tcp):
     try:
         query_stream(tcp)
-    except (ConnectionResetError, BrokenPipeError):
+    except ConnectionResetError, BrokenPipeError:
         return True
     return False
 
@@ -97,7 +97,7 @@ class UdpFlow(contextlib.ExitStack):
             return Reply.parse(self.socket.recv(1024)).name
         except TimeoutError:
             return ""
-        except (ConnectionRefusedError, PermissionError):
+        except ConnectionRefusedError, PermissionError:
             return "refused"
 
     def wait_for(self, result, size=1):

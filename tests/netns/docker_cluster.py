@@ -14,7 +14,7 @@ import shlex
 from collections.abc import Callable, Collection, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any, NamedTuple, Self, TypeVar
+from typing import Any, NamedTuple, Self
 
 from meshnet.cli.lab.hosts import Underlay
 from netns.attaching import Site
@@ -22,9 +22,6 @@ from netns.bare_host import COMMAND
 from netns.engines import IMAGE, RuntimeHost
 from netns.services import TIMEOUT_S, HttpLoad
 from netns.tools import PASSWORD, wait_until
-
-_Item = TypeVar("_Item")
-_Result = TypeVar("_Result")
 
 # Like a production server, it closes its listener at SIGTERM and completes the open requests.
 _SERVER = """
@@ -34,7 +31,9 @@ httpd -f -p 8080 -h /www & wait
 """
 
 
-def map_concurrently(function: Callable[[_Item], _Result], items: Iterable[_Item]) -> list[_Result]:
+def map_concurrently[Item, Result](
+    function: Callable[[Item], Result], items: Iterable[Item]
+) -> list[Result]:
     with ThreadPoolExecutor() as pool:
         return list(pool.map(function, items))
 

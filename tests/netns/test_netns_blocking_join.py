@@ -52,7 +52,7 @@ except meshnet.errors.JoinError:
 
 def test_programs_connect_fork_and_notice_the_loss_of_the_overlay():
     skip_unless_user_can_run()
-    # Python 3.12 warns about each fork of a process that has threads.
+    # Python warns about each fork of a process that has threads.
     command = sys.executable, "-W", "ignore::DeprecationWarning", "-c", PROGRAM
     with Underlay(1) as underlay:
         assert read_output(underlay.hosts[0], *command) == ["hello", "woken", "raised"]

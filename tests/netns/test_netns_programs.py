@@ -786,7 +786,7 @@ def test_children_that_are_forked_within_join_exit_cleanly_and_spare_the_parent(
         (await net.connect("box", 8080)).close()
     """
     python, *arguments = build_program(body)
-    # From version 3.12, Python warns of any fork in a process with threads.
+    # Python warns of any fork in a process with threads.
     words = read_output(world.laptop, python, "-Wignore::DeprecationWarning", *arguments)
     assert words == ["0", "7", "0"]
 

@@ -29,7 +29,7 @@ ROOTLESS = (*AS_USER, "unshare", "--map-root-user", "--net", "--mount")
 ORIGINAL = "nameserver 192.0.2.53\n"
 EDITED = container_dns.with_server(ORIGINAL, "10.32.0.1", "mesh.internal")
 
-# The test process may have idle threads, about which Python 3.12 warns at fork().
+# The test process may have idle threads, about which Python warns at fork().
 pytestmark = pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
 
 

@@ -8,7 +8,7 @@ new incarnation, and retire earlier incarnations at any time.
 from __future__ import annotations
 
 from collections import Counter as Tally
-from typing import Any, Generic, TypeVar
+from typing import Any
 from unittest.mock import patch
 
 from hypothesis import strategies as st
@@ -23,7 +23,6 @@ from meshnet.crdt.orset import OrMap, OrSet
 from meshnet.ids import PeerName
 from meshnet.testing.crdt_strategies import WRITERS
 
-L = TypeVar("L", bound=Lattice[Any])
 Entries = dict[bytes, bytes]
 
 PEERS = st.sampled_from(WRITERS)
@@ -31,7 +30,7 @@ KEYS = st.sampled_from(["a", "b", "c"])
 VALUES = st.sampled_from([b"x", b"y", b"z"])
 
 
-class Replica(Generic[L]):
+class Replica[L: Lattice[Any]]:
     """One peer's state: the newest entries of each known writer, and their merged value."""
 
     def __init__(self, kind: type[L], name: PeerName) -> None:
@@ -83,7 +82,7 @@ class Replica(Generic[L]):
         self.compact()
 
 
-class Machine(RuleBasedStateMachine, Generic[L]):
+class Machine[L: Lattice[Any]](RuleBasedStateMachine):
     kind: type[L]
 
     def __init__(self) -> None:
@@ -190,7 +189,7 @@ class LwwMachine(Machine[LwwMap]):
         assert sum(entries) == len(winners), "superseded writes must be compacted away"
 
 
-class ObservedRemoveMachine(Machine[L]):
+class ObservedRemoveMachine[L: Lattice[Any]](Machine[L]):
     """Checks against a model that keeps every put, and every removal as the puts it observed."""
 
     def __init__(self) -> None:

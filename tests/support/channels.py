@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate
 
 from meshnet.core.gossip.channels.fold import ignore_bad_entry
 from meshnet.core.gossip.channels.manager import (
@@ -23,9 +23,6 @@ from meshnet.events import ChannelChanged
 from meshnet.ids import ChannelId
 from meshnet.wire.identity import Identity
 from support.samples import ALICE, NETWORK_ID
-
-P = ParamSpec("P")
-E = TypeVar("E")
 
 ALL_TYPES: list[type[Lattice[Any]]] = [LwwRegister, LwwMap, OrSet, OrMap, Counter]
 
@@ -102,7 +99,7 @@ class Member:
         while (channel_event := self.channels.next_event()) is not None:
             self.events.append(channel_event)
 
-    def update(
+    def update[**P](
         self,
         opened: OpenChannel[LatticeT],
         mutator: Callable[Concatenate[LatticeT, Origin, P], LatticeT],
@@ -134,7 +131,7 @@ class Member:
         self.process_events()
         return records
 
-    def get_events(self, kind: type[E]) -> list[E]:
+    def get_events[E](self, kind: type[E]) -> list[E]:
         return [event for event in self.events if isinstance(event, kind)]
 
     @property

@@ -6,9 +6,6 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Callable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
 async def until(
@@ -20,7 +17,7 @@ async def until(
             await asyncio.sleep(poll_s)
 
 
-def eventually(assertion: Callable[[], T], *, timeout_s: float = 30.0, poll_s: float = 0.1) -> T:
+def eventually[T](assertion: Callable[[], T], *, timeout_s: float = 30.0, poll_s: float = 0.1) -> T:
     """Repeat ``assertion`` until it holds, and return its value; on timeout, raise its failure.
 
     Use it for an effect that a command or an event has only after it has returned.
@@ -33,7 +30,7 @@ def eventually(assertion: Callable[[], T], *, timeout_s: float = 30.0, poll_s: f
     return assertion()
 
 
-def block_until(
+def block_until[T](
     condition: Callable[[], T],
     what: str = "the condition",
     *,

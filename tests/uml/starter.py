@@ -10,26 +10,22 @@ import os
 import signal
 import sys
 
-_CLONE_NEWNET = 0x40000000  # sched.h
 _MFD_CLOEXEC = 1  # memfd.h
 _libc = ctypes.CDLL(None, use_errno=True)
-
-
-def _enter(namespace: int) -> None:
-    if _libc.setns(namespace, _CLONE_NEWNET) != 0:
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
 
 
 def _spawn(holder: int, command: list[str], files: list[int]) -> int:
     original, target = (os.open(f"/proc/{pid}/ns/net", os.O_RDONLY) for pid in ("self", holder))
     try:
-        _enter(target)
+        os.setns(target, os.CLONE_NEWNET)
         streams = [(os.POSIX_SPAWN_DUP2, file, number) for number, file in enumerate(files)]
         return os.posix_spawnp(
             command[0], command, os.environ, file_actions=streams, setsigdef=[signal.SIGPIPE]
         )
     finally:
-        _enter(original)  # Otherwise this process would keep the namespace alive.
+        os.setns(
+            original, os.CLONE_NEWNET
+        )  # Otherwise this process would keep the namespace alive.
         os.close(original)
         os.close(target)
 

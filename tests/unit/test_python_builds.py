@@ -1,4 +1,4 @@
-"""Behaviour that differs between Python versions and builds, checked on any of them.
+"""Behaviour that differs between builds of Python, checked on any of them.
 
 This module must not import ``annotations`` from ``__future__``, as a user's module need not.
 """
@@ -9,8 +9,6 @@ import select
 import signal
 import socket
 import subprocess
-import sys
-import types
 
 import pytest
 
@@ -29,24 +27,6 @@ def test_fields_are_found_without_postponed_annotations() -> None:
         value: int
 
     assert (Point(1).x, Point(1).y, Cell(3).value) == (1, 2, 3)
-
-
-def test_fields_are_found_in_a_class_body_with_lazy_annotations(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """Build the class body that Python 3.14 does (PEP 649), and emulate its `annotationlib`."""
-    if sys.version_info < (3, 14):
-        library = types.SimpleNamespace(
-            Format=types.SimpleNamespace(FORWARDREF=3),
-            get_annotate_from_class_namespace=lambda body: body.get("__annotate_func__"),
-            call_annotate_function=lambda annotate, form: annotate(form),
-        )
-        monkeypatch.setitem(sys.modules, "annotationlib", library)
-    with monkeypatch.context() as patch:
-        patch.setattr(sys, "version_info", (3, 14))
-        body = {"__annotate_func__": lambda _form: {"x": int, "y": int}, "y": 2}
-        point = type(Value)("Point", (Value,), body)
-    assert (point(1).x, point(1).y) == (1, 2)
 
 
 def test_pidfds_work_without_the_functions_of_the_standard_library(

@@ -7,7 +7,6 @@ import errno
 import random
 import socket
 from collections.abc import Callable
-from typing import TypeVar
 
 from meshnet._platform import require_linux
 from meshnet._platform.sockets import Socket, get_fwmark, open_socket, set_address_reuse, set_fwmark
@@ -26,8 +25,6 @@ _IPV6_DISABLED_ERRNOS = (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL)
 # kernel subtracts from a device's GSO limit (MAX_TCP_HEADER + 1).
 _TCP_HEADERS_BYTES = 20 + 32
 _KERNEL_HEADERS_BYTES = 321
-
-T = TypeVar("T")
 
 
 def compute_gso_max_bytes(overlay_mtu: int) -> int:
@@ -81,7 +78,7 @@ def listen_udp(host: str, port: int) -> Socket:
         return _bind_with_wildcard(host, lambda host: _bind(host, 0, socket.SOCK_DGRAM))
 
 
-def _bind_with_wildcard(host: str, bind: Callable[[str], T]) -> T:
+def _bind_with_wildcard[T](host: str, bind: Callable[[str], T]) -> T:
     """Call ``bind`` for ``host`` or, if that is empty, for the IPv6 or else the IPv4 wildcard."""
     if host:
         return bind(host)

@@ -157,7 +157,7 @@ class LabServer:
             self._commands()[command](*hosts)
         except MeshError as error:
             return {"error": str(error)}
-        except (ValueError, TypeError, KeyError):
+        except ValueError, TypeError, KeyError:
             return {"error": "invalid lab request: is the lab running another version?"}
         return {"status": self.status()}
 

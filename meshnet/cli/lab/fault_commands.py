@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 from rich.text import Text
@@ -13,10 +13,8 @@ from meshnet.cli.lab.control import DIRECTIONS, HostStatus, LabStatus, find_lab
 from meshnet.cli.output import show
 from meshnet.cli.render import Listing, add_row
 
-F = TypeVar("F", bound=Callable[..., Any])
 
-
-def _lab_options(command: F) -> F:
+def _lab_options[F: Callable[..., Any]](command: F) -> F:
     command = click.option(
         "--lab",
         "name",

@@ -20,7 +20,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Hashable
-from typing import Generic, TypeVar
 
 from meshnet.core.discovery.backoff import MAX_DIAL_BACKOFF_S, MAX_DIALS_PER_S, compute_ceiling_s
 from meshnet.core.discovery.contacts import Contacts
@@ -28,8 +27,6 @@ from meshnet.core.discovery.link_limits import EAGER_DIAL_LINKS
 from meshnet.core.discovery.target import DialPriority, Target, TargetState
 from meshnet.core.timers import Timers, earliest
 from meshnet.errors import CloseCode
-
-K = TypeVar("K", bound=Hashable)
 
 # At least one unreachable peer must be dialled every 3 s.
 UNREACHABLE_INTERVAL_S = 2.0
@@ -59,7 +56,7 @@ def compute_unreachable_ceiling_s(count: int) -> float:
     return max(MAX_DIAL_BACKOFF_S, count * UNREACHABLE_INTERVAL_S)
 
 
-class UnreachableQueue(Generic[K]):
+class UnreachableQueue[K: Hashable]:
     """Paces the dials to unreachable peers."""
 
     def __init__(self) -> None:

@@ -96,7 +96,7 @@ def write_copy(directory: Path, final: Path, preloaded: Sequence[str]) -> None:
 def _read_libc_version() -> str:
     try:
         return os.confstr("CS_GNU_LIBC_VERSION") or ""
-    except (ValueError, OSError):  # `write_copy` rejects other C libraries.
+    except ValueError, OSError:  # `write_copy` rejects other C libraries.
         return ""
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 from meshnet.errors import PolicyError
 from meshnet.feature import Node
@@ -28,7 +27,6 @@ from meshnet.http.messages import BAD_REQUEST, Refused, Request
 from meshnet.ids import POLICIES, PeerName
 from meshnet.values import Value
 
-T = TypeVar("T")
 # Longer than any DNS name with a port.
 _MAX_END_CHARACTERS = 400
 
@@ -104,7 +102,7 @@ async def _diagnose(node: Node, source: str, destination: str, timeout_s: float)
     return build_report(source, destination, findings)
 
 
-def _sample(items: Sequence[T], get_host: Callable[[T], PeerName], limit: int) -> list[T]:
+def _sample[T](items: Sequence[T], get_host: Callable[[T], PeerName], limit: int) -> list[T]:
     """Return up to ``limit`` items, taken from the hosts in round-robin order."""
     seen, ranks = Counter[PeerName](), []
     for item in items:

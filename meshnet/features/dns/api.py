@@ -123,7 +123,7 @@ async def list_names(node: Node, _request: Request) -> object:
     return Stream(_stream_json(await _list_records(node)), JSON)
 
 
-async def _stream_json(rows: Iterator[NameReport]) -> AsyncGenerator[bytes, None]:
+async def _stream_json(rows: Iterator[NameReport]) -> AsyncGenerator[bytes]:
     yield b"["
     comma = b""
     while batch := list(islice(rows, _ROWS_PER_BATCH)):
@@ -396,7 +396,7 @@ async def stream_changes(node: Node, _request: Request) -> object:
     return Stream(_generate_events(node, _require_service(node)), EVENT_STREAM)
 
 
-async def _generate_events(node: Node, service: DnsService) -> AsyncGenerator[bytes, None]:
+async def _generate_events(node: Node, service: DnsService) -> AsyncGenerator[bytes]:
     """Stream the DNS change feed: a reset, settings, current names, ``ready``, then updates."""
     yield pack_event(ANEW, None)
     sent_settings, sent_policy, heartbeat_at = None, None, clock.now()

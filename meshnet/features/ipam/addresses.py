@@ -11,7 +11,7 @@ import contextlib
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Container, Iterable, Iterator
 from ipaddress import IPv6Interface, IPv6Network, ip_network
-from typing import Self, TypeVar
+from typing import Self
 from weakref import WeakSet
 
 from meshnet.aio import clock
@@ -62,8 +62,6 @@ from meshnet.ids import TRANSIENT, Address, Network, PeerName
 from meshnet.signals import Signal
 from meshnet.troubles import Trouble
 from meshnet.wire.cursor import MalformedError
-
-T = TypeVar("T")
 
 DEFAULT_RANGE = DEFAULT_RANGES[0]
 # RPC timeout; equal to the maximum retry backoff.
@@ -478,7 +476,7 @@ class Addresses:
             return self._explain_no_range()
         return f"no free address in {subnet}; {self._reclaimer.suggest_remedy(subnet)}"
 
-    async def _retry_until_ready(
+    async def _retry_until_ready[T](
         self, attempt: Callable[[], T | None], timeout_s: float
     ) -> T | None:
         """Call ``attempt`` after each IPAM change until it returns a value; None on timeout."""

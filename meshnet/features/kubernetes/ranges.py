@@ -60,7 +60,7 @@ def parse_ranges(document: str, field: ConfigField) -> Networks:
     try:
         # The base loader constructs only strings, lists and mappings.
         value = yaml.load(document, yaml.BaseLoader)
-    except (yaml.YAMLError, RecursionError):
+    except yaml.YAMLError, RecursionError:
         raise ConfigError(
             f"cannot read {field}: {field.key} is not valid YAML; correct it"
         ) from None
@@ -72,7 +72,7 @@ def parse_ranges(document: str, field: ConfigField) -> Networks:
         # Like Go's net.ParseCIDR, accept an address with host bits.
         parts = filter(None, map(str.strip, value.split(",")))
         return tuple(ip_network(part, strict=False) for part in parts)
-    except (ValueError, AttributeError):
+    except ValueError, AttributeError:
         raise ConfigError(f"invalid {field}: expected a range such as 10.32.0.0/12") from None
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import TypeVar
 
 from meshnet.aio.mesh import Mesh
 from meshnet.features.attach import Port, Ports, Preview
@@ -24,11 +23,8 @@ from meshnet.features.policy.updates import (
 )
 from meshnet.ids import PeerName
 
-K = TypeVar("K")
-V = TypeVar("V")
 
-
-def _diff(before: Mapping[K, V], after: Mapping[K, V]) -> list[tuple[K, V | None]]:
+def _diff[K, V](before: Mapping[K, V], after: Mapping[K, V]) -> list[tuple[K, V | None]]:
     """Return the changed items, with None for a removed one. Identity is tried first, for speed."""
     changed: list[tuple[K, V | None]] = [(key, None) for key in before.keys() - after.keys()]
     return changed + [

@@ -16,7 +16,6 @@ from contextlib import suppress
 from ipaddress import ip_address
 from itertools import islice, takewhile
 from pathlib import Path
-from typing import TypeVar
 
 from meshnet.aio.mesh import Mesh
 from meshnet.aio.tasks import iter_cooperatively
@@ -33,8 +32,6 @@ from meshnet.linux.attachments import list_bridge_attachments
 from meshnet.linux.containers.processes import ProcessTable
 from meshnet.linux.firewall import conntrack
 from meshnet.linux.firewall.conntrack import Direction as Ends
-
-T = TypeVar("T")
 
 # For the socket tables, and again for conntrack. The sum is below the client's timeout.
 _SCAN_TIMEOUT_S = 1.5
@@ -84,7 +81,7 @@ class _Scanner:
         }
         return self._build_response()
 
-    def _until_deadline(self, items: Iterable[T]) -> Iterator[T]:
+    def _until_deadline[T](self, items: Iterable[T]) -> Iterator[T]:
         return takewhile(lambda _: time.monotonic() < self._deadline, items)
 
     def _read_sockets(self) -> None:

@@ -7,7 +7,7 @@ import contextlib
 import select
 from collections.abc import Callable, Collection, Mapping
 from functools import cache
-from typing import Self, TypeVar
+from typing import Self
 
 from meshnet.aio.record_store import RecordStore
 from meshnet.aio.tasks import wait_first, wait_readable, watch_events
@@ -28,8 +28,6 @@ from meshnet.features.policy.model import Direction, Verdict
 from meshnet.features.policy.responder import respond
 from meshnet.ids import POLICIES, PeerName
 from meshnet.linux.firewall.incremental.writer import explain_table_error
-
-T = TypeVar("T")
 
 
 class ProgramEnforcer:
@@ -161,6 +159,6 @@ class ProgramEnforcer:
     async def list_subjects(self) -> dict[str, list[str]]:
         return await self._call(self._engine.list_subjects)
 
-    async def _call(self, function: Callable[[], T]) -> T:
+    async def _call[T](self, function: Callable[[], T]) -> T:
         async with self._lock:
             return await asyncio.to_thread(function)

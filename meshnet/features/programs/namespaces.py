@@ -25,9 +25,7 @@ DEVICE = "mesh0"
 NAME_SERVERS = ("127.0.0.1", "127.0.0.53")
 """The default of a missing resolv.conf, and the address in that of systemd-resolved."""
 
-# linux/sched.h, linux/mount.h, linux/prctl.h, net/tcp_states.h
-_CLONE_NEWNS, _CLONE_NEWUSER, _CLONE_NEWNET = 0x20000, 0x10000000, 0x40000000
-_CLONE_NEWUTS = 0x4000000
+# linux/mount.h, linux/prctl.h, net/tcp_states.h
 _PR_SET_PDEATHSIG = 1
 _MS_BIND, _MS_REC, _MS_SLAVE = 0x1000, 0x4000, 0x80000
 _SYN_SENT, _LISTEN = "02", "0A"
@@ -49,7 +47,7 @@ def create_namespaces() -> list[int]:
     is_confined_root = os.geteuid() == 0 and not is_root_with(*_CAPABILITIES)
 
     def create_netns() -> int:
-        _call_libc("unshare", _CLONE_NEWNET)
+        os.unshare(os.CLONE_NEWNET)
         return os.open(CURRENT_NETNS, os.O_RDONLY)
 
     fds = []
@@ -71,7 +69,7 @@ def create_namespaces() -> list[int]:
 
 def enter_netns(fd: int) -> None:
     """Move the calling thread into a network namespace. Raises OSError."""
-    _call_libc("setns", fd, _CLONE_NEWNET)
+    os.setns(fd, os.CLONE_NEWNET)
 
 
 def permit_unprivileged_sockets() -> None:
@@ -116,8 +114,8 @@ def enter_namespaces(fds: Sequence[int], files: Mapping[Path, bytes], hostname: 
     """
     uid, gid = os.geteuid(), os.getegid()
     for fd in fds:
-        _call_libc("setns", fd, 0)
-    _call_libc("unshare", _CLONE_NEWNS)
+        os.setns(fd)
+    os.unshare(os.CLONE_NEWNS)
     try:
         _call_libc("mount", None, b"/", None, _MS_REC | _MS_SLAVE, None)
     except PermissionError as error:  # Docker's AppArmor profile denies it despite CAP_SYS_ADMIN.
@@ -126,7 +124,7 @@ def enter_namespaces(fds: Sequence[int], files: Mapping[Path, bytes], hostname: 
     for path, content in files.items():
         _replace_file(path, content)
     if hostname:
-        _call_libc("unshare", _CLONE_NEWUTS)
+        os.unshare(os.CLONE_NEWUTS)
         socket.sethostname(hostname)
     if has_user_namespace(fds):  # A nested user namespace maps root back to the caller.
         _unshare_user(uid, gid)
@@ -144,13 +142,13 @@ def _replace_file(path: Path, content: bytes) -> None:
 def _unshare_user(uid: int, gid: int) -> None:
     """Enter a new user namespace in which this process has these ids (user_namespaces(7))."""
     maps = {"uid_map": f"{uid} {os.geteuid()} 1", "gid_map": f"{gid} {os.getegid()} 1"}
-    _call_libc("unshare", _CLONE_NEWUSER)
+    os.unshare(os.CLONE_NEWUSER)
     for name, text in {"setgroups": "deny", **maps}.items():
         Path("/proc/self", name).write_text(text)
 
 
 def _call_libc(name: str, *arguments: int | bytes | None) -> None:
-    """Call a function that the module `os` lacks before Python 3.12. Raises OSError."""
+    """Call a function that the module `os` lacks. Raises OSError."""
     words = (ctypes.c_long(each) if isinstance(each, int) else each for each in arguments)
     if getattr(_LIBC, name)(*words) != 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))

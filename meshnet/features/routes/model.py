@@ -76,6 +76,6 @@ def parse_route(key: str, record: bytes) -> SubnetRoute | None:
             case {"via": list(via), "masquerade": bool(flag), **rest} if "declared" not in rest:
                 route = build_route(key.removeprefix(ROUTE_KEY_PREFIX), via, masquerade=flag)
                 return route if format_key(route.prefix) == key else None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         pass
     return None

@@ -29,7 +29,7 @@ def read_state(path: Path) -> StoredState:
             frozenset(map(ip_network, fields["specific"])),
             {ip_network(key): ip_network(lan) for key, lan in fields.get("sites", {}).items()},
         )
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return StoredState({}, frozenset(), {})
 
 

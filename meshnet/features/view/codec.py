@@ -11,7 +11,7 @@ import json
 import math
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from meshnet.features.view.facts import KINDS, Fact, ServiceFact
 from meshnet.features.view.failure_log import OUTCOMES, Failure
@@ -29,8 +29,6 @@ from meshnet.features.view.usage_log import MAX_SAMPLE_INTERVAL_S
 from meshnet.schema import ValidationError, parse_known_fields
 from meshnet.values import Value
 from meshnet.wire.cursor import sanitise, sanitise_json
-
-T = TypeVar("T")
 
 RATE_INTERVAL_S = 2
 MAX_LINE_BYTES = 1024 * 1024
@@ -138,7 +136,7 @@ class RecordEncoder:
             yield encode_line(now, kind, dict(batch))
 
 
-def _split_into_batches(
+def _split_into_batches[T](
     items: Iterable[T], weigh: Callable[[T], float] = lambda _item: 1
 ) -> Iterator[list[T]]:
     batch, weight = [], 0.0

@@ -146,7 +146,7 @@ class FlowMeter:
             try:
                 signature = self._compute_signature(header)
                 verdict = verdicts.get(signature) or self._judge(header, signature)
-            except (struct.error, IndexError):  # The frame is truncated.
+            except struct.error, IndexError:  # The frame is truncated.
                 continue
             key, flow, is_reverse, header_bytes = verdict
             kind = LONG if length >= MIN_LONG_FRAME_BYTES else SHORT
@@ -189,7 +189,7 @@ class FlowMeter:
         protocol, source, destination, offset, has_more = _parse_network_header(header)
         try:
             ports, header_bytes = _parse_transport_header(header, protocol, offset)
-        except (struct.error, LookupError):
+        except struct.error, LookupError:
             return key, "", False, 0
         if not offset:
             ports = self._fragment_ports.get((protocol, source, destination), ports)

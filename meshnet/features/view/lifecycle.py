@@ -11,7 +11,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable
 from functools import partial
-from typing import TYPE_CHECKING, ParamSpec
+from typing import TYPE_CHECKING
 
 from meshnet.aio import clock
 from meshnet.feature import Lazy, Node, Parts
@@ -36,8 +36,6 @@ _HANDLE_RPC = Lazy("meshnet.features.view.collector:handle_subscription")
 
 if TYPE_CHECKING:
     from meshnet.features.policy import Denial
-
-P = ParamSpec("P")
 
 
 async def follow_failures(node: Node, log: FailureLog) -> None:
@@ -73,7 +71,7 @@ async def follow_failures(node: Node, log: FailureLog) -> None:
             await asyncio.sleep(0)  # A whole batch would delay frames.
 
 
-async def _subscribe(signal: Signal[P, None], callback: Callable[P, None]) -> None:
+async def _subscribe[**P](signal: Signal[P, None], callback: Callable[P, None]) -> None:
     """Subscribe ``callback`` until the task is cancelled."""
     with signal.subscribe(callback):
         await asyncio.Event().wait()

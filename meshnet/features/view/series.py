@@ -5,9 +5,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterator, Sequence
 from itertools import takewhile
-from typing import Generic, NamedTuple, TypeVar
-
-K = TypeVar("K")
+from typing import NamedTuple
 
 RETENTION_S = 900.0
 STEP_S = 5.0
@@ -82,7 +80,7 @@ class Series(NamedTuple):
         return Series(width, updated_at, packed[-STEPS * step_bytes :])
 
 
-class SeriesTable(Generic[K]):
+class SeriesTable[K]:
     """At most ``capacity`` series by key, least recently updated first."""
 
     def __init__(self, width: int, capacity: int) -> None:

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import ctypes
+import contextlib
 import os
 import threading
 from pathlib import Path
-
-# linux/sched.h
-_CLONE_NEWUTS = 0x04000000
 
 
 def read_hostname(pid: int) -> str:
@@ -16,8 +13,8 @@ def read_hostname(pid: int) -> str:
     found = [own := os.uname().nodename]
 
     def read(descriptor: int) -> None:
-        # `os.setns` requires Python 3.12.
-        if ctypes.CDLL(None).setns(descriptor, _CLONE_NEWUTS) == 0:
+        with contextlib.suppress(OSError):
+            os.setns(descriptor, os.CLONE_NEWUTS)
             found.append(os.uname().nodename)
 
     try:

@@ -446,7 +446,7 @@ class KernelPath:
     def stats(self) -> Mapping[str, int]:
         try:
             dropped, traffic = self._tunnels.read_drop_counts(), self._read_traffic()
-        except (OSError, FastPathError):
+        except OSError, FastPathError:
             return {}  # The failure is reported through `lost`.
         return {
             "frames_sent": sum(each.packets_sent for each in traffic),

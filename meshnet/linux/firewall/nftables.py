@@ -257,7 +257,7 @@ def _lacks(feature: kernel.KernelFeature) -> bool:
     if time.monotonic() >= expiry:
         try:
             is_missing = lacks_feature(feature)
-        except (FastPathError, OSError):
+        except FastPathError, OSError:
             return False
         _probed[feature] = is_missing, time.monotonic() + _ABSENCE_TTL_S if is_missing else math.inf
     return is_missing

@@ -51,8 +51,6 @@ MARK = 0x6D
 """The node's fwmark, chosen to avoid the bits of Kubernetes, CNI plugins, Docker and Tailscale."""
 UNANSWERED_MARK = 0x10
 """The fwmark of the packets that no `Skip` applies to."""
-# asm-generic/socket.h; the socket module lacks it before Python 3.14.
-_SO_MARK = 36
 TABLE = 6783
 """The bypass table, numbered after the default port: `ip route show table 6783`."""
 OVERLAY_TABLE = 6784
@@ -70,7 +68,7 @@ FAMILIES = {4: socket.AF_INET, 6: socket.AF_INET6}
 def set_fwmark(sock: socket.socket) -> None:
     """Set the node's fwmark on a socket, for its packets and route lookups."""
     with contextlib.suppress(PermissionError):  # Without this privilege, no rule exists either.
-        sock.setsockopt(socket.SOL_SOCKET, _SO_MARK, MARK)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, MARK)
 
 
 class Skip(NamedTuple):

@@ -187,6 +187,6 @@ def has_strict_rp_filter(device: str) -> bool:
         try:
             path = Path(f"/proc/sys/net/ipv4/conf/{name}/rp_filter")
             levels.append(int(path.read_text(encoding="ascii")))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             levels.append(0)
     return max(levels) == 1

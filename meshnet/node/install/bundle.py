@@ -73,7 +73,7 @@ class Bundle:
         """True if the install directory holds exactly this copy of meshnet, and it works."""
         try:
             installed = _read_manifest()
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return False
         return bool(installed == self._manifest) and is_runnable()
 
@@ -82,7 +82,7 @@ class Bundle:
         new = _format_build(self._manifest)
         try:
             old = _format_build(_read_manifest())
-        except (OSError, ValueError, KeyError, TypeError):
+        except OSError, ValueError, KeyError, TypeError:
             return f"installed meshnet {new}"
         return f"reinstalled meshnet {new}" if old == new else f"replaced meshnet {old} with {new}"
 

@@ -50,7 +50,7 @@ def find_other_build() -> Path | None:
 def _read_origin() -> dict[str, str]:
     try:
         return dict(json.loads((paths.BUNDLE_DIR / _FILE_NAME).read_text(encoding="utf-8")))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return {}
 
 

@@ -8,15 +8,13 @@ import signal
 import sys
 import traceback
 from collections.abc import Callable
-from typing import BinaryIO, NoReturn, TypeVar, cast
+from typing import BinaryIO, NoReturn, cast
 
 from meshnet.errors import MeshError
 from meshnet.node.pod.anonymous_file import open_anonymous_file
 
-T = TypeVar("T")
 
-
-def call_in_child(function: Callable[[], T]) -> T:
+def call_in_child[T](function: Callable[[], T]) -> T:
     """Fork, call ``function``, and return its result. The caller must have only one thread.
 
     Raises the function's MeshError, OSError or SystemExit, or ChildProcessError after a crash.

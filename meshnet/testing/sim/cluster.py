@@ -18,14 +18,15 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate
 
 from attrs import define, field
 
 from meshnet.core.engine.config import EngineConfig
 from meshnet.core.engine.engine import Engine
-from meshnet.core.gossip.channels.manager import LatticeT, OpenChannel
+from meshnet.core.gossip.channels.manager import OpenChannel
 from meshnet.core.nat.spare_ports import bind_endpoint
+from meshnet.crdt.base import Lattice
 from meshnet.crdt.dots import Origin
 from meshnet.errors import LocalProtocolError, StateError
 from meshnet.events import Event
@@ -49,8 +50,6 @@ NETWORK = "test"
 PSK = b"\x07" * 32
 PORT = 6783
 
-E = TypeVar("E")
-P = ParamSpec("P")
 
 MAX_WAKES_PER_INSTANT = 5000
 """The wake-ups at one instant that indicate a livelock. The largest fragment takes half as many."""
@@ -529,11 +528,13 @@ class Host:
         self.engine.connect(address.host, address.port, self.cluster.now)
         self.drain()
 
-    def channel(self, name: str, kind: type[LatticeT]) -> OpenChannel[LatticeT]:
+    def channel[LatticeT: Lattice[Any]](
+        self, name: str, kind: type[LatticeT]
+    ) -> OpenChannel[LatticeT]:
         """Open a replicated CRDT channel on this host. Its ``value`` is the shared state."""
         return self.engine.open_channel(name, kind, self.cluster.now)
 
-    def update(
+    def update[LatticeT: Lattice[Any], **P](
         self,
         channel: OpenChannel[LatticeT],
         mutator: Callable[Concatenate[LatticeT, Origin, P], LatticeT],
@@ -575,7 +576,7 @@ class Host:
         """Return True if ``engine`` is the one that is currently running on this host."""
         return self.up and self.engine is engine
 
-    def events_of(self, kind: type[E]) -> list[E]:
+    def events_of[E](self, kind: type[E]) -> list[E]:
         """Return the engine events of type ``kind`` emitted since this host last started."""
         return [event for event in self.events if isinstance(event, kind)]
 

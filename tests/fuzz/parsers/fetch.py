@@ -125,7 +125,7 @@ def check(data: bytes) -> None:
         else:
             return
         fragment = fetch.result()
-    except (MalformedError, InvalidFragmentError):
+    except MalformedError, InvalidFragmentError:
         return
     assert fragment.head == forged.head
     assert fragment.tree.digest == forged.head.root

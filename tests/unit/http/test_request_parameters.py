@@ -26,7 +26,7 @@ async def remove(request: Request) -> object:
 
 
 async def list_rows(_request: Request) -> object:
-    async def generate() -> AsyncGenerator[bytes, None]:
+    async def generate() -> AsyncGenerator[bytes]:
         for chunk in (b"[1", b", 2", b"]"):
             await asyncio.sleep(0.01)  # The half-close arrives before the list is complete.
             yield chunk

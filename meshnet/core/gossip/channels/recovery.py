@@ -9,16 +9,14 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterator
 from itertools import islice
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from meshnet.core.gossip.state.merkle import Difference, MerkleTree
 from meshnet.crdt.base import Lattice, ignore_bad_entry
 from meshnet.ids import PeerName
 
-LatticeT = TypeVar("LatticeT", bound=Lattice[Any])
 
-
-class Recovery(Generic[LatticeT]):
+class Recovery[LatticeT: Lattice[Any]]:
     """Queue of channel entries that this peer lost and must still recover; falsy when empty."""
 
     def __init__(self, kind: type[LatticeT], writer: PeerName) -> None:

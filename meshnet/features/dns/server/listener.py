@@ -97,9 +97,7 @@ class Listener:
         self._connections[writer] = None
         writer.transport.set_write_buffer_limits(0)
         try:
-            # The client disconnected or timed out, or the event loop shuts down. Python 3.11.7's
-            # stream server would log a traceback for a cancelled task.
-            with contextlib.suppress(OSError, asyncio.CancelledError):
+            with contextlib.suppress(OSError):  # The client disconnected or timed out.
                 forwarded = await self._answer_queries(reader, writer)
                 # A client that has half-closed may still be waiting for responses.
                 async with asyncio.timeout(TCP_IDLE_S):

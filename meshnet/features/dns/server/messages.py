@@ -110,7 +110,7 @@ def parse_query(message: bytes) -> Query:
         records = _iter_records(message, end, authorities + additionals)
         if not (authorities or additionals) or not (opts := [r for r in records if r.type == OPT]):
             return Query(message, flags, tuple(labels), type_, class_, end)
-    except (IndexError, struct.error):
+    except IndexError, struct.error:
         raise _build_error(message, flags, FORMERR) from None
     if len(opts) > 1 or message[opts[0].start] or opts[0].end > len(message):  # RFC 6891 6.1.1
         raise _build_error(message, flags, FORMERR)

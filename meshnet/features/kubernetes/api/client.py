@@ -163,13 +163,12 @@ class KubernetesApi:
             return self._pools[bundle]
 
     def _create_tls_context(self, bundle: str) -> ssl.SSLContext:
-        # From Python 3.13 on, `create_default_context` rejects the CAs of older clusters, whose
-        # certificates lack key identifiers.
+        # `create_default_context` rejects older clusters' CAs, which lack key identifiers.
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # Go trusts intermediate CAs too.
         try:
             context.load_verify_locations(cadata=bundle.encode("ascii", "ignore").decode())
-        except (ssl.SSLError, ValueError):
+        except ssl.SSLError, ValueError:
             path = self._credentials / "ca.crt"
             raise ConfigError(f"cannot load {path}: expected certificates in PEM format") from None
         return context
@@ -192,7 +191,7 @@ def _build_status_error(operation: str, response: httpcore2.Response) -> ApiStat
     """Build the error for a failed response, whose body is a Status unless a proxy sent it."""
     try:
         message = str(json.loads(b"".join(_iter_body(response)))["message"])
-    except (ValueError, LookupError, TypeError):
+    except ValueError, LookupError, TypeError:
         message = response.extensions["reason_phrase"].decode("ascii", "ignore")
     message = " ".join(message[:_MAX_MESSAGE_CHARACTERS].split())
     delay = _get_header(response, b"retry-after")

@@ -21,7 +21,7 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from http import HTTPStatus
 from pathlib import Path
-from typing import Any, Generic, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from meshnet.errors import MeshError
 from meshnet.features.kubernetes.api import messages, records, services
@@ -39,8 +39,6 @@ from meshnet.features.kubernetes.api.messages import (
 )
 from meshnet.features.kubernetes.api.reflector import Reflector, Resource
 from meshnet.features.kubernetes.api.services import EndpointSlice, ServiceSpec
-
-R = TypeVar("R", bound=tuple[Any, ...])
 
 NODES = Resource(messages.NODES, records.NodeObject, records.parse_node)
 PODS = Resource(messages.PODS, records.PodObject, records.parse_pod)
@@ -180,7 +178,7 @@ class _NodeConnection:
             self._socket.sendall(CODEC.pack(message))
 
 
-class _Forwarder(Generic[R]):
+class _Forwarder[R: tuple[Any, ...]]:
     """The observer of a reflector, which sends the node the records that ``select`` accepts."""
 
     def __init__(

@@ -9,7 +9,7 @@ import random
 import time
 from collections.abc import Callable
 from http import HTTPStatus
-from typing import Any, Generic, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 import msgspec
 
@@ -18,9 +18,6 @@ from meshnet.errors import MeshError
 from meshnet.features.kubernetes.api.client import MAX_RETRY_AFTER_S, KubernetesApi
 from meshnet.features.kubernetes.api.errors import ApiStatusError
 from meshnet.features.kubernetes.api.messages import WatchStatus
-
-R = TypeVar("R")
-R_contra = TypeVar("R_contra", contravariant=True)
 
 # A page of pods is about 2 MiB of JSON, which bounds the helper's peak memory during a list.
 PAGE_OBJECTS = 250
@@ -38,7 +35,7 @@ _STABLE_AFTER_S = 10.0
 _RELIST_STATUSES = (HTTPStatus.GONE, HTTPStatus.GATEWAY_TIMEOUT)
 
 
-class Resource(NamedTuple, Generic[R]):
+class Resource[R](NamedTuple):
     """An API resource: its plural name, the fields to decode, and the parser of its records.
 
     If it ``is_strict``, a synced watch implies that no object is missing. A malformed object then
@@ -53,10 +50,10 @@ class Resource(NamedTuple, Generic[R]):
     is_strict: bool = False
 
 
-class Observer(Protocol[R_contra]):
+class Observer[R](Protocol):
     """The receiver of a reflector's changes. Its methods run in the reflector's thread."""
 
-    def handle_change(self, key: str, record: R_contra | None) -> None:
+    def handle_change(self, key: str, record: R | None) -> None:
         """Handle an object that was added or modified, or deleted if ``record`` is None."""
 
     def handle_list(self) -> None:
@@ -102,7 +99,7 @@ class _Status(msgspec.Struct):
     details: _StatusDetails | None = None
 
 
-class Reflector(Generic[R]):
+class Reflector[R]:
     """An in-memory mirror of one resource. It keeps its records while the server is away."""
 
     def __init__(

@@ -7,7 +7,7 @@ import re
 import tomllib
 from collections.abc import Callable, Collection, Iterator
 from difflib import get_close_matches
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from meshnet.containers import selectors
 from meshnet.containers.labels import is_publishable
@@ -27,8 +27,6 @@ from meshnet.features.policy.native.specs import (
 )
 from meshnet.settings.toml_syntax import explain_error
 from meshnet.settings.toml_writer import format_key
-
-T = TypeVar("T")
 
 # The size for which the compiler's speed is measured.
 MAX_POLICIES = 1000
@@ -235,7 +233,7 @@ def _read_port(path: KeyPath, value: object) -> PortRange:
     return _read_string(path, str(value), "port", selectors.parse_ports)
 
 
-def _read_string(path: KeyPath, value: object, what: str, parse: Callable[[str], T]) -> T:
+def _read_string[T](path: KeyPath, value: object, what: str, parse: Callable[[str], T]) -> T:
     if not isinstance(value, str):
         raise _InvalidValueError(path, f'a {what} must be one string, such as "name=db,host=h1"')
     try:

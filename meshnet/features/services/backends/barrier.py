@@ -71,7 +71,7 @@ class DrainBarrier:
         try:
             fields = json.loads(question.payload).items()
             drained = {ServiceId.from_key(key): list(ids) for key, ids in fields}
-        except (ValueError, TypeError, AttributeError, RecursionError):
+        except ValueError, TypeError, AttributeError, RecursionError:
             raise DeliveryError("malformed message: expected service keys and record ids") from None
         try:
             async with asyncio.timeout(_ATTEMPT_TIMEOUT_S):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Hashable, Iterable
-from typing import TypeVar
 
 from meshnet.containers.labels import POD_UID, find_project, is_one_off
 from meshnet.containers.selectors import LABEL_PREFIX, NAME
@@ -13,7 +12,6 @@ from meshnet.features.ipam import PLUGIN_PREFIXES
 from meshnet.features.policy import build_attributes
 from meshnet.features.services.model import Definition, ServiceId
 
-T = TypeVar("T", bound=Hashable)
 Term = tuple[str, str]
 
 # Unlike the selector's attributes `project` and `network`, a scope ignores case, as DNS does.
@@ -92,7 +90,7 @@ def _list_label_keys(terms: Iterable[Term]) -> list[str]:
     return [key.removeprefix(LABEL_PREFIX) for key, _ in terms if key.startswith(LABEL_PREFIX)]
 
 
-def _unindex(index: dict[Term, set[T]], terms: Iterable[Term], member: T) -> None:
+def _unindex[T: Hashable](index: dict[Term, set[T]], terms: Iterable[Term], member: T) -> None:
     for term in terms:
         index[term].discard(member)
         if not index[term]:

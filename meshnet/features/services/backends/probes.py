@@ -10,13 +10,11 @@ import socket
 import ssl
 from collections.abc import AsyncIterator, Callable
 from functools import cache
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 
 from meshnet.aio import clock
 from meshnet.aio.tasks import wait_readable
 from meshnet.features.services.backends.readiness import Check, CheckTracker, Route
-
-T = TypeVar("T")
 
 # Limits the node's open files. Only checks that time out hold a socket for long.
 _MAX_CONCURRENT = 256
@@ -117,7 +115,7 @@ def _build_tls_context() -> ssl.SSLContext:
     return context
 
 
-async def _call_when_readable(connection: socket.socket, operation: Callable[[], T]) -> T:
+async def _call_when_readable[T](connection: socket.socket, operation: Callable[[], T]) -> T:
     """Repeat a non-blocking operation until its input has arrived. Raises OSError."""
     while True:
         with contextlib.suppress(BlockingIOError, ssl.SSLWantReadError):

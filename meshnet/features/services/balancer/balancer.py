@@ -8,7 +8,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator
 from ipaddress import ip_address
-from typing import TYPE_CHECKING, NamedTuple, NoReturn, Self, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, NoReturn, Self
 
 from meshnet.aio import clock
 from meshnet.aio.shield import wait_shielded
@@ -42,7 +42,6 @@ from meshnet.wire.packets import VIP_MAC
 if TYPE_CHECKING:
     from meshnet.features.services.library import Services
 
-T = TypeVar("T")
 
 # No event reports a new listener on a published port, or the end of a grace period.
 _POLL_INTERVAL_S = 2.0
@@ -370,7 +369,7 @@ def _write_and_repair(writer: ModelWriter) -> None:
         writer.write()
 
 
-async def _run_in_thread(function: Callable[[], T]) -> T:
+async def _run_in_thread[T](function: Callable[[], T]) -> T:
     """Run a function that changes the kernel. A cancellation waits for it, so no write is late."""
     return await wait_shielded(asyncio.ensure_future(asyncio.to_thread(function)))
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Set
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from meshnet.features.services import model
 from meshnet.features.services.balancer import rules, selection
@@ -14,8 +14,6 @@ from meshnet.features.services.directory import Directory
 from meshnet.features.services.model import Backend, PublishedPort, Service, ServiceId
 from meshnet.ids import Address, Interface, Network, PeerName
 from meshnet.linux.firewall.incremental.model import ElementValue, TableModel
-
-T = TypeVar("T")
 
 RETIRED_S = 300.0
 """How long the clients of a removed service get a reset, if the table exists that long."""
@@ -222,7 +220,7 @@ def pack_port(port: PublishedPort) -> bytes:
     return rules.PORT.pack(rules.PROTOCOLS[port.protocol], port.host_port)
 
 
-def _recount(counts: Counter[T], before: set[T], after: set[T]) -> None:
+def _recount[T](counts: Counter[T], before: set[T], after: set[T]) -> None:
     counts.update(after - before)
     for item in before - after:
         counts[item] -= 1

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
-from typing import Generic, TypeVar
 
 from meshnet.features.endpoints import Slot
 from meshnet.features.services.definitions.records import Record, parse_key, parse_record
@@ -11,11 +10,8 @@ from meshnet.features.services.model import Definition, PublishedPort, ServiceId
 from meshnet.features.services.syntax import is_overlapping
 from meshnet.ids import NON_SERVICE_KEY_PREFIXES, Address, PeerName
 
-K = TypeVar("K")
-V = TypeVar("V")
 
-
-class _MultiMap(Generic[K, V]):
+class _MultiMap[K, V]:
     """A multimap that keeps no empty set."""
 
     def __init__(self) -> None:

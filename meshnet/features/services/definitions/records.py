@@ -7,7 +7,7 @@ import json
 import re
 from collections.abc import Callable
 from ipaddress import IPv4Address, ip_address, ip_network
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from meshnet.containers.selectors import MAX_PORT
 from meshnet.crdt.base import MAX_VALUE_BYTES
@@ -20,8 +20,6 @@ from meshnet.features.services.model import (
     ServicePort,
 )
 from meshnet.ids import Address, Network
-
-T = TypeVar("T")
 
 MAX_STORED_PORTS = 255
 """The format's limit on ports, and on published ports. Users get the lower `syntax.MAX_PORTS`."""
@@ -127,7 +125,7 @@ def parse_record(packed: bytes) -> Record | None:
         if not isinstance(fields, dict):
             return None
         selector = tuple(map(_parse_term, _require_type(fields.get("select", []), list)))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     reader = _FieldReader(fields)
     ports = reader.read_list("ports", _parse_port, lambda port: port[:2])
@@ -165,14 +163,14 @@ class _FieldReader:
         self._fields = fields
         self.ignored: list[str] = []
 
-    def read(self, name: str, parse: Callable[[object], T], default: T) -> T:
+    def read[T](self, name: str, parse: Callable[[object], T], default: T) -> T:
         try:
             return parse(self._fields[name]) if name in self._fields else default
         except ValueError:
             self.ignored.append(name)
             return default
 
-    def read_list(
+    def read_list[T](
         self, name: str, parse: Callable[[object], T], identify: Callable[[T], object]
     ) -> tuple[T, ...]:
         """Read the valid items of a list; of those with the same identity, only the first."""
@@ -187,7 +185,7 @@ class _FieldReader:
         return tuple(items.values())
 
 
-def _require_type(value: object, kind: type[T]) -> T:
+def _require_type[T](value: object, kind: type[T]) -> T:
     if type(value) is not kind:  # `isinstance` would accept a bool as an int.
         raise ValueError(f"expected {kind.__name__}")
     return value

@@ -258,7 +258,7 @@ class VipManager:
                 vip = await self.allocate(id_, record, _REPAIR_TIMEOUT_S)
                 if id_ in self._without_vip:
                     await self._write({format_key(id_, vip): b""}, ())
-            except (TimeoutError, MeshError):  # The service's trouble remains.
+            except TimeoutError, MeshError:  # The service's trouble remains.
                 if id_ in self._without_vip:
                     self._without_vip[id_] = clock.now() + _REPAIR_TIMEOUT_S
             finally:

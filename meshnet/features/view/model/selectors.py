@@ -55,7 +55,7 @@ def _parse_label(text: str) -> tuple[str, str] | None:
         return None
     try:
         parsed = json.loads(text.removeprefix(_LABEL))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     match parsed:
         case [str(key), str(value)]:

@@ -12,7 +12,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Container, Iterator, Mapping
 from functools import lru_cache
 from itertools import product
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from meshnet.features import dns
 from meshnet.features.view.codec import is_flow_key
@@ -21,8 +21,6 @@ from meshnet.features.view.flow_meter import OUTSIDE
 from meshnet.features.view.model.entities import ROUTED, Item, Items, MeshState, filter_facts
 from meshnet.features.view.record import RateSeries, sum_series
 from meshnet.features.view.series import STEP_S, STEPS, compute_step
-
-T = TypeVar("T")
 
 
 class Flow(NamedTuple):
@@ -225,7 +223,7 @@ class TrafficModel:
                     groups[since, until, override].append(series)
         return groups
 
-    def _filter_flows(self, peer: str, flows: Mapping[str, T]) -> Iterator[tuple[_FlowKey, T]]:
+    def _filter_flows[T](self, peer: str, flows: Mapping[str, T]) -> Iterator[tuple[_FlowKey, T]]:
         underlay, is_known = self._underlay, self._state.is_known
         for text, value in flows.items():
             flow = _parse_flow_key(text)

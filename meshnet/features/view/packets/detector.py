@@ -10,7 +10,7 @@ import contextlib
 import struct
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable, Sequence
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from meshnet.features.view.failure_log import REFUSED, UNANSWERED
 from meshnet.features.view.packets import filters
@@ -50,8 +50,6 @@ _IPV6 = struct.Struct(">4xHBx16s16s")
 _TCP = struct.Struct(">HHIIBB")
 _QUOTED = struct.Struct(">HHI")
 _ARP = struct.Struct(">20xH6x4s6x4s")
-
-T = TypeVar("T")
 
 
 class Attempt(NamedTuple):
@@ -152,7 +150,7 @@ class FailureDetector:
     def _get_one_in(self, kind: int, client: bytes) -> int:
         return self._plans[kind].get_one_in(client)
 
-    def _admit(
+    def _admit[T](
         self, kind: int, client: bytes, is_sampled: Callable[[T, int], bool], draw: T
     ) -> int:
         """Count a sample and return its weight, or return 0 if its class's plan excludes it."""

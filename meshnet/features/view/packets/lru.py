@@ -3,13 +3,9 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from typing import TypeVar
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 
-def put_lru(cache: OrderedDict[K, V], key: K, value: V, capacity: int) -> None:
+def put_lru[K, V](cache: OrderedDict[K, V], key: K, value: V, capacity: int) -> None:
     """Store an entry, and evict the least recently stored one beyond ``capacity``."""
     cache[key] = value
     cache.move_to_end(key)

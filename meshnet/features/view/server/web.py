@@ -205,7 +205,7 @@ def _compress(response: Answer | Stream) -> Answer | Stream:
     return response.replaced(parts=_compress_chunks(response.parts), headers=headers)
 
 
-async def _compress_chunks(chunks: AsyncGenerator[bytes, None]) -> AsyncGenerator[bytes, None]:
+async def _compress_chunks(chunks: AsyncGenerator[bytes]) -> AsyncGenerator[bytes]:
     """Gzip a stream, flushing after each chunk so that the client can decode it immediately."""
     compressor = zlib.compressobj(wbits=_GZIP_WINDOW_BITS)
     async with contextlib.aclosing(chunks):

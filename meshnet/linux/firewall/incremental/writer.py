@@ -149,7 +149,7 @@ class ModelWriter:
             if outdated or not self._send(before, elements, after):
                 script = [table.format_changes(each) for table, each in changes.items()]
                 self._load("".join(script), outdated)
-        except (MeshError, OSError):
+        except MeshError, OSError:
             self._reject_unsupported(outdated)
             separate = [t for t in (*changes, *outdated, *separate) if t.id not in self.errors]
         for table in separate:
@@ -183,11 +183,7 @@ class ModelWriter:
         return bool(damaged)
 
     def _reject_unsupported(self, tables: Iterable[TableModel]) -> None:
-        """Record an error for each table that `nft` cannot load, as the kernel lacks its family.
-
-        Futile retries would stall the event loop even from another thread, because early releases
-        of Python 3.11 hold the GIL until a child process has called exec (CPython issue 104372).
-        """
+        """Record an error for each table that `nft` cannot load, as the kernel lacks its family."""
         ids = [table.id for table in tables if table.skeleton]
         families = {id_.family for id_ in ids}
         missing = set(filter(nftables.lacks_family, families))

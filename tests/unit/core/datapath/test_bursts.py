@@ -7,7 +7,6 @@ import tracemalloc
 from collections.abc import Callable, Sequence
 from functools import partial
 from random import Random
-from typing import TypeVar
 
 import pytest
 
@@ -27,8 +26,6 @@ from support.data_path_pair import (
 )
 from support.inner_frames import FROM, TO, super_frame
 from support.samples import endpoint, ethernet
-
-T = TypeVar("T")
 
 SEGMENT_BYTES = 1200
 # Allows for list slots but no object: the smallest takes 32 bytes in addition to its slot.
@@ -142,7 +139,7 @@ def test_relay_forwards_a_burst_in_place(lost: tuple[int, ...]) -> None:
     assert received == payload or lost
 
 
-def measure_peak(action: Callable[[], T]) -> tuple[int, T]:
+def measure_peak[T](action: Callable[[], T]) -> tuple[int, T]:
     """Return the peak allocation of ``action`` in bytes, and its result."""
     tracemalloc.start()
     try:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import codecs
-import sys
 from ipaddress import ip_network
 
 import pytest
@@ -148,13 +147,8 @@ def test_a_fault_is_reported_with_its_line_and_cause(old, new, line, named):
 def test_a_rule_can_span_lines_only_where_tomllib_reads_toml_1_1():
     for newline in ("\n", "\r\n"):
         text = TEXT.replace('api", ports', 'api",\nports').replace("\n", newline)
-        if sys.version_info >= (3, 15):
-            assert parse_file(text) == PARSED
-            assert refuse(text.replace("5432", "0")).line == 8
-        else:
-            error = refuse(text)
-            assert error.line == 7
-            assert "line" in str(error).partition("p.toml, line 7: ")[2]
+        assert parse_file(text) == PARSED
+        assert refuse(text.replace("5432", "0")).line == 8
 
 
 def test_the_line_is_found_after_multi_line_strings_and_in_arrays_of_tables():

@@ -41,7 +41,7 @@ def fragment(tree: MerkleTree = TREE, *, sequence: int = 5, incarnation: int = 9
 def is_valid(raw: bytes, channel: ChannelId = TOPOLOGY, network: bytes = NETWORK_ID) -> bool:
     try:
         verify_head(parse_head(raw), network, channel)
-    except (MalformedError, AuthenticationError):
+    except MalformedError, AuthenticationError:
         return False
     return True
 
