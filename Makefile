@@ -19,7 +19,8 @@ IMAGE ?= localhost/meshnet:$(VERSION)
 # podman's default format would omit the health check.
 image: ## Build the container image: make image [IMAGE=localhost/meshnet:VERSION] [BASE=debian:trixie-slim] [BUILDER=docker] [BUILD_OPTIONS=...]
 	@[ -n '$(BUILDER)' ] || { echo 'make image needs podman or docker: please install one of them' >&2; exit 1; }
-	BUILDAH_FORMAT=docker $(BUILDER) build $(BUILD_OPTIONS) $(if $(BASE),--build-arg 'BASE=$(BASE)') -t '$(IMAGE)' -f deploy/Containerfile .
+	BUILDAH_FORMAT=docker $(BUILDER) build $(BUILD_OPTIONS) $(if $(BASE),--build-arg 'BASE=$(BASE)') \
+	  $(if $(CONDA_FORGE),--build-arg 'CONDA_FORGE=$(CONDA_FORGE)') -t '$(IMAGE)' -f deploy/Containerfile .
 
 deb: ## Build the Debian package of HEAD for this host in dist/, or for others: make deb [ARCHITECTURES='amd64 arm64']
 	@tools/dist.sh deb
@@ -29,7 +30,7 @@ dist: ## Build all files of a release from HEAD in dist/; it takes the variables
 	@ARCHITECTURES='$(or $(ARCHITECTURES),amd64 arm64)' BUILDER='$(BUILDER)' IMAGE='$(IMAGE)' \
 	  tools/dist.sh python deb kubernetes sbom image checksums
 
-lock: ## Update the lock files in deploy/locks after a change of pyproject.toml; UPGRADE=1 moves to the newest versions
+lock: ## Update the lock files in deploy/locks after a change of pyproject.toml; UPGRADE=1 moves to the newest versions, also of the interpreter
 	@tools/dist.sh lock
 
 test: ## Run the quick suite: the linters, and a part of every tier that needs no root

@@ -203,13 +203,20 @@ build_checksums() {
 }
 
 update_locks() {
-  local compile=("$uv" pip compile --quiet --universal --generate-hashes --python-version 3.11 --only-binary :all:
+  local python
+  python=$(tr -d '\r' <.python-version)
+  local compile=("$uv" pip compile --quiet --universal --generate-hashes --python-version "$python" --only-binary :all:
     --custom-compile-command 'make lock' ${UPGRADE:+--upgrade})
   install_tools
   "${compile[@]}" --extra kubernetes pyproject.toml -o deploy/locks/runtime.txt
   "${compile[@]}" --group build -o deploy/locks/build.txt
   # The tools share an environment with the dependencies.
   "${compile[@]}" --group dist --constraints deploy/locks/runtime.txt -o deploy/locks/tools.txt
+  if [ -n "${UPGRADE:-}" ] || ! grep -qsF " python $python." deploy/locks/interpreter.txt; then
+    command -v micromamba >/dev/null || die 'the lock file of the interpreter needs micromamba: please install it'
+    "$PYTHON" tools/lock_interpreter.py "$python" >"$work/interpreter.txt"
+    cp "$work/interpreter.txt" deploy/locks
+  fi
 }
 
 if [[ " $* " == *' lock '* ]]; then

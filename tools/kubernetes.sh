@@ -86,12 +86,11 @@ build_host_root() {
   cp "$root"/usr/lib/cni/{loopback,portmap} "$root/opt/cni/bin"
 }
 
-# The base already has Python, with which the harness compiles the work tree's bytecode.
+# The base has ca-certificates, whose later installation would replace the lent certificates.
 build_image_base() {
   local name
-  bootstrap trixie --variant=apt --include=ca-certificates,python3 \
-    --dpkgopt='path-exclude=/usr/share/'{doc,locale}'/*' --dpkgopt='path-exclude=*/libpython*.a' \
-    --dpkgopt=force-unsafe-io
+  bootstrap trixie --variant=apt --include=ca-certificates \
+    --dpkgopt='path-exclude=/usr/share/'{doc,locale}'/*' --dpkgopt=force-unsafe-io
   lend_network "$root"
   mkdir "$root/lent"
   { lend_apt "$root" trixie; lend_pip "$root"; } | sort -u >"$root/lent/directories"

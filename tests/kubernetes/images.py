@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import compileall
 import contextlib
 import copy
 import fcntl
@@ -13,6 +14,7 @@ import platform
 import shutil
 import subprocess
 import sys
+import sysconfig
 import tarfile
 import tempfile
 import tomllib
@@ -207,8 +209,9 @@ def build_meshnet_image(scratch: Path, *, quick: bool = False) -> Image:
         return read_archive(Path(archive), scratch)
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     project["optional-dependencies"].pop("dev")
-    inputs = ("Containerfile", "locks/build.txt", "locks/runtime.txt")
-    recipe = _hash([(ROOT / "deploy" / name).read_text() for name in inputs], project)
+    locks = (f"deploy/locks/{name}.txt" for name in ("build", "interpreter", "runtime"))
+    inputs = ("deploy/Containerfile", "tools/interpreter.sh", *locks)
+    recipe = _hash([(ROOT / name).read_text() for name in inputs], project)
     paths = sorted(path for path in ROOT.glob("meshnet/**/*") if "__pycache__" not in path.parts)
     source = _hash(
         [(path.relative_to(ROOT), path.read_bytes()) for path in paths if path.is_file()]
@@ -277,10 +280,9 @@ def _run_builder(repository: Path, build: Path, scratch: Path) -> None:
 
 
 def _add_package(image: Image, package: Path, scratch: Path) -> Image:
-    """Add the package as a layer, with bytecode that the image's Python has compiled."""
-    script = 'mount --bind "$1" "$0/mnt" && chroot "$0" /usr/bin/python3 -m compileall -q /mnt'
-    _run_confined("sh", "-c", script, _BASE, package)
-    python = (_BASE / "usr/bin/python3").readlink().name
+    """Add the package as a layer, with bytecode. The tests and the image have the same Python."""
+    assert compileall.compile_dir(package, quiet=1)
+    python = f"python{sysconfig.get_python_version()}"
     files = {f"opt/meshnet/lib/{python}/site-packages/meshnet": package}
     return image.add_layer(files, scratch)
 

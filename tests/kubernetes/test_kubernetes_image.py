@@ -6,6 +6,7 @@ import re
 
 from kubernetes.hosts import wait_until
 from kubernetes.images import MESHNET_IMAGE
+from support.interpreter import CHECK_HOST_FILES
 
 # Prints the modules of the node and of the API client that the interpreter has to compile.
 LIST_UNCOMPILED = """
@@ -32,6 +33,12 @@ def test_image_has_the_programs_that_the_add_on_runs(cluster):
 
 def test_image_has_the_api_client_and_all_bytecode(cluster):
     assert run_in_image(cluster, "python", "-B", "-c", LIST_UNCOMPILED) == ""
+
+
+def test_image_has_only_its_own_python(cluster):
+    script = "command -v python; ! ls /usr/bin/python* /usr/lib/python* 2>/dev/null | grep ."
+    assert run_in_image(cluster, "sh", "-ec", script) == "/opt/meshnet/bin/python\n"
+    assert run_in_image(cluster, "python", "-c", CHECK_HOST_FILES) == ""
 
 
 def test_make_image_keeps_the_health_check(image):
