@@ -102,10 +102,12 @@ def run(*command):
     return subprocess.run(command, stdin=DEVNULL, capture_output=True, text=True, check=False)
 
 
-def test_readme_example_runs_as_typed(python, tmp_path):
+def test_readme_example_runs_as_typed(python, tmp_path, monkeypatch):
     readme = (ROOT / "README.md").read_text()
     (tmp_path / "share.py").write_text(re.search(r"```python\n(.*?)```", readme, re.S)[1])
-    commands = "\n".join(re.findall(r"^python (share\.py .*)", readme, re.M))
+    variable, generator = re.search(r"^export (\w+)=\$\(python -c '(.*)'\)", readme, re.M).groups()
+    monkeypatch.setenv(variable, run(*python, "-c", generator).stdout.strip())
+    commands = "\n".join(re.findall(r"^python (share\.py [^&\n]*)", readme, re.M))
     with socket.create_server(("127.0.0.1", 0)) as a, socket.create_server(("127.0.0.1", 0)) as b:
         for port, free in (("7001", a), ("7002", b)):
             commands = commands.replace(f":{port}", f":{free.getsockname()[1]}")
