@@ -4,6 +4,7 @@ import sys
 
 import pytest
 
+PACKAGES = ("_platform", "aio", "core", "crdt", "store", "sync", "testing", "wire")
 FILES = (
     "tests/loopback/test_platform.py",
     "tests/loopback/test_conformance.py",

@@ -6,12 +6,10 @@ from subprocess import DEVNULL, PIPE, STDOUT
 
 import pytest
 
-from portable.library_tests import FILES
+from portable.library_tests import FILES, PACKAGES
 from support.tree import ROOT
 
 pytestmark = pytest.mark.timeout(1800)
-
-PACKAGES = ("_platform", "aio", "core", "crdt", "store", "sync", "testing", "wire")
 
 
 def check(*command):
