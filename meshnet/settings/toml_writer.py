@@ -1,4 +1,4 @@
-"""Writes TOML for policies and backups. No name or label can end its string or its comment."""
+"""Writes TOML 1.0, which all releases read. No name or label can end its string or its comment."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ _BARE_KEY = re.compile(r"[A-Za-z0-9_-]+")
 def format_entry(name: str, value: Any) -> list[str]:
     """Return the lines of a top-level entry: a policy's table, or a key with its value."""
     if not isinstance(value, Mapping):
-        return [f"{format_key(name)} = {format_value(value)}"]
+        return [format_pair(name, value)]
     lines = [f"[{format_key(name)}]"]
     for key, field in value.items():
         if isinstance(field, list) and field:
             lines += [f"{key} = [", *(f"  {format_value(rule)}," for rule in field), "]"]
         else:
-            lines.append(f"{key} = {format_value(field)}")
+            lines.append(format_pair(key, field))
     return lines
 
 
@@ -29,15 +29,20 @@ def format_comment(text: str) -> str:
     return f"# {sanitise(text)}"
 
 
+def format_pair(key: str, value: Any) -> str:
+    """Format a key with its value, on one line."""
+    return f"{format_key(key)} = {format_value(value)}"
+
+
 def format_key(key: str) -> str:
     """Format a key, with quotes unless it can be bare."""
     return key if _BARE_KEY.fullmatch(key) else _quote(key)
 
 
 def format_value(value: Any) -> str:
-    """Format a string, an integer, a boolean, or an array or inline table of those."""
+    """Format a string, a number, a boolean, or an array or inline table of those."""
     if isinstance(value, Mapping):
-        fields = ", ".join(f"{format_key(k)} = {format_value(v)}" for k, v in value.items())
+        fields = ", ".join(format_pair(key, field) for key, field in value.items())
         return f"{{ {fields} }}" if fields else "{}"
     if isinstance(value, list):
         return f"[{', '.join(map(format_value, value))}]"

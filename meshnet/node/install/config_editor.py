@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 import tomllib
 from collections.abc import Iterator, Mapping
@@ -12,6 +11,7 @@ from meshnet.errors import ConfigError
 from meshnet.settings.conversion import normalise_key
 from meshnet.settings.core import CORE
 from meshnet.settings.toml_syntax import parse_toml
+from meshnet.settings.toml_writer import format_pair
 
 _BYTE_ORDER_MARK = "\ufeff"  # Some editors write one; the node ignores it.
 _CORE_NAMES = {normalise_key(setting.name): setting.name for setting in CORE}
@@ -109,10 +109,4 @@ def _split_statements(text: str) -> Iterator[str]:
 
 
 def _format_line(key: str, value: TomlValue) -> str:
-    is_bare = re.fullmatch(r"[A-Za-z0-9_-]+", key)
-    return f"{key if is_bare else _format_value(key)} = {_format_value(value)}\n"
-
-
-def _format_value(value: TomlValue) -> str:
-    # JSON strings, numbers, arrays and booleans are valid TOML, except for an unescaped DEL.
-    return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
+    return f"{format_pair(key, value)}\n"
