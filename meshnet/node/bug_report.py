@@ -19,7 +19,6 @@ import sys
 import tarfile
 import tempfile
 import time
-import tomllib
 from collections.abc import Callable, Iterator
 from functools import cache, partial
 from importlib import metadata
@@ -36,7 +35,8 @@ from meshnet.node.install import paths
 from meshnet.settings.conversion import normalise_key
 from meshnet.settings.core import CONFIG, OWNER
 from meshnet.settings.sources import collect_settings
-from meshnet.settings.text_files import BYTE_ORDER_MARK, open_text
+from meshnet.settings.text_files import name_errors, read_text
+from meshnet.settings.toml_syntax import parse_toml
 from meshnet.store.files import write_durably
 from meshnet.version import __version__
 from meshnet.wire.cursor import sanitise
@@ -210,10 +210,10 @@ def _describe_configuration() -> Part:
     try:
         if path.is_fifo():  # Opening it would block.
             raise ConfigError(f"{path}: not a regular file")
-        with open_text(str(path), path) as file:
-            table = tomllib.loads(file.read().removeprefix(BYTE_ORDER_MARK))
+        with name_errors(str(path)), path.open("rb") as file:
+            table = parse_toml(read_text(file))
         settings = _select_values(table, public)
-    except (ConfigError, OSError, ValueError, RecursionError) as error:
+    except (ConfigError, OSError) as error:
         reason = reason_of(error)
     found = {"settings": settings, "variables": names}
     return Part(json.dumps(found, indent=2, default=str), reason)

@@ -7,81 +7,89 @@ import contextlib
 import errno
 import io
 import os
+import re
 import stat
 from collections.abc import Iterator
 from pathlib import Path
-from typing import IO, Any, TextIO
+from typing import IO
 
 from meshnet.errors import ConfigError
 
-BYTE_ORDER_MARK = "\ufeff"
-"""The byte-order mark, with which Windows editors start a file."""
-QUOTES = ('""', "''", "``", "\u201c\u201d", "\u201e\u201c", "\u2018\u2019", "\u00ab\u00bb")
-"""Pairs of opening and closing quotes, including typographic ones."""
-_UTF_16 = {codecs.BOM_UTF16_LE: "utf-16-le", codecs.BOM_UTF16_BE: "utf-16-be"}
+_UTF_16_MARKS = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
+_LINE_ENDING = re.compile(r"\r\n?|\n")
 # Marker files of Docker and podman. Kubernetes sets an environment variable instead.
 _CONTAINER_MARKERS = (Path("/.dockerenv"), Path("/run/.containerenv"))
 # Where Docker and podman mount secrets. Podman does not use a separate file system for them.
 _SECRETS = Path("/run/secrets")
 MAX_FILE_BYTES = 2**20
 """The size limit of a configuration or secret file, which ends a read from an endless device."""
+_CHUNK_BYTES = 8192
 
 
-class _LimitedReader(io.RawIOBase):
-    """A file that raises ConfigError once more than `MAX_FILE_BYTES` have been read from it."""
+class InvalidFileError(ValueError):
+    """A file's content is invalid. ``line`` is 0 if the cause concerns the whole file."""
 
-    def __init__(self, where: str, file: io.FileIO) -> None:
-        self._where = where
-        self._file = file
-        self._read_bytes = 0
-
-    def readable(self) -> bool:
-        return True
-
-    def fileno(self) -> int:
-        return self._file.fileno()
-
-    def readinto(self, buffer: Any) -> int:
-        count = self._file.readinto(buffer) or 0
-        self._read_bytes += count
-        if self._read_bytes > MAX_FILE_BYTES:
-            raise ConfigError(f"{self._where}: the file is too large: the limit is 1 MiB")
-        return count
+    def __init__(self, cause: str, line: int = 0) -> None:
+        super().__init__(f"line {line}: {cause}" if line else cause)
+        self.cause = cause
+        self.line = line
 
 
-def find_nonprinting(text: str) -> str:
-    """Return the first non-printing character in the form ``U+00A0``, or "" if there is none."""
-    return next((f"U+{ord(each):04X}" for each in text if not each.isprintable()), "")
+def decode_text(
+    content: bytes, max_bytes: int = MAX_FILE_BYTES, *, is_partial: bool = False
+) -> str:
+    """Decode a UTF-8 or UTF-16 file to text with LF line endings and no byte-order mark.
 
-
-def decode_text(where: str, content: bytes) -> TextIO:
-    """Return a file's ``content`` as `open_text` would. Raises ConfigError if it is not text."""
+    With ``is_partial``, ``content`` may end within a character. Raises InvalidFileError.
+    """
+    if len(content) > max_bytes:
+        limit = f"{max_bytes >> 10} KiB" if max_bytes % 2**20 else f"{max_bytes >> 20} MiB"
+        raise InvalidFileError(f"the file is too large: the limit is {limit}")
+    encoding = "utf-16" if content.startswith(_UTF_16_MARKS) else "utf-8-sig"
     try:
-        return io.StringIO(content.decode(_UTF_16.get(content[:2], "utf-8")), newline=None)
-    except UnicodeDecodeError:
-        raise ConfigError(f"{where}: not UTF-8 text; save it as UTF-8") from None
+        decoder = codecs.getincrementaldecoder(encoding)()
+        text = decoder.decode(content) if is_partial else content.decode(encoding)
+    except UnicodeDecodeError as error:
+        line = len(_LINE_ENDING.split(error.object[: error.start].decode(error.encoding)))
+        name = encoding.removesuffix("-sig").upper()
+        raise InvalidFileError(f"not {name} text; save it as UTF-8", line) from None
+    return _LINE_ENDING.sub("\n", text)
+
+
+def read_text(file: IO[bytes], max_bytes: int = MAX_FILE_BYTES) -> str:
+    """Read and decode a whole file. Raises InvalidFileError or OSError."""
+    return decode_text(file.read(max_bytes + 1), max_bytes)
+
+
+def read_lines(file: io.BufferedIOBase) -> Iterator[str]:
+    """Yield the lines of `read_text` as they arrive, because a terminal or pipe may send no EOF."""
+    content, count = b"", 0
+    while chunk := file.read1(min(_CHUNK_BYTES, MAX_FILE_BYTES + 1 - len(content))):
+        content += chunk
+        lines = decode_text(content, is_partial=True).split("\n")[:-1]
+        yield from lines[count:]
+        count = len(lines)
+    yield decode_text(content).rpartition("\n")[2]
 
 
 @contextlib.contextmanager
-def open_text(where: str, path: Path) -> Iterator[TextIO]:
-    """Open a UTF-8 or UTF-16 file with universal newlines, keeping its byte-order mark.
+def name_errors(where: str) -> Iterator[None]:
+    """Convert the errors of reading a file to a ConfigError that starts with ``where``.
 
-    Raises ConfigError. If the file is missing or unreadable, the error's cause is an OSError, which
-    marks the failure as possibly transient.
+    If the file is missing or unreadable, the error's cause is an OSError, which marks the failure
+    as possibly transient.
     """
     try:
-        with io.FileIO(path) as raw, io.BufferedReader(_LimitedReader(where, raw)) as file:
-            encoding = _UTF_16.get(file.peek(2)[:2], "utf-8")
-            yield io.TextIOWrapper(file, encoding=encoding)
+        yield
     except OSError as error:
         # This also affects root, if a container or service drops CAP_DAC_OVERRIDE.
         owner = "; the node's user must own the file" if error.errno == errno.EACCES else ""
         raise ConfigError(f"{where}: {error.strerror}{owner}") from error
-    except UnicodeDecodeError:
-        raise ConfigError(f"{where}: not UTF-8 text; save it as UTF-8") from None
+    except InvalidFileError as error:
+        raise ConfigError(f"{where}: {error}") from None
 
 
-def check_permissions(where: str, path: Path, file: IO[str]) -> list[str]:
+def check_permissions(where: str, path: Path, file: IO[bytes]) -> list[str]:
     """Raise ConfigError if users other than its owner can access an open secret file.
 
     If the operator cannot change the mode, as with a container secret or a read-only file system,

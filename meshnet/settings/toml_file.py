@@ -17,7 +17,7 @@ from meshnet.settings.conversion import (
 )
 from meshnet.settings.core import CONFIG, FEATURE, SECRETS
 from meshnet.settings.setting import Setting
-from meshnet.settings.text_files import BYTE_ORDER_MARK, check_permissions, open_text
+from meshnet.settings.text_files import check_permissions, name_errors, read_text
 from meshnet.settings.toml_syntax import parse_toml
 
 # Example values for error messages, by metavar.
@@ -38,25 +38,19 @@ class SettingsFile:
 
     def __init__(self, path: Path) -> None:
         self._source = f"--config {path}"
-        self._text = ""
         self._keys: dict[str, Any] = {}
         self._read_error: ConfigError | None = None
-        self._syntax_error: ValueError | None = None
         self._permission_error: ConfigError | None = None
         self._warnings: list[str] = []
         try:
-            with open_text(self._source, path) as file:
-                self._text = file.read()
+            with name_errors(self._source), path.open("rb") as file:
+                self._keys = parse_toml(read_text(file))
                 try:
                     self._warnings = check_permissions(self._source, path, file)
                 except ConfigError as error:
                     self._permission_error = error
         except ConfigError as error:
             self._read_error = error
-        try:
-            self._keys = parse_toml(self._text)
-        except ValueError as error:
-            self._syntax_error = error
 
     def get_features(self) -> tuple[str, ...]:
         """Return the custom features that the TOML file names. Raises ConfigError if malformed."""
@@ -69,12 +63,6 @@ class SettingsFile:
         """Raise ConfigError if the configuration file is unreadable or is not valid TOML."""
         if self._read_error is not None:
             raise self._read_error
-        if "\0" in self._text:
-            raise ConfigError(
-                f"{self._source}: the file contains a NUL byte; save it as UTF-8 text"
-            )
-        if self._syntax_error is not None:
-            raise ConfigError(f"{self._source}: {self._syntax_error}")
 
     def read_values(self, table: Table, feature_settings: Table) -> tuple[SettingValues, list[str]]:
         """Return the TOML file's (setting, value) pairs and warnings. Raises ConfigError.
@@ -94,11 +82,7 @@ class SettingsFile:
                 raise ConfigError(f"{self._source}: duplicate key {key}; remove one")
             pairs.append((setting, _convert_toml_value(setting, key, value, self._source)))
         has_secret = any(setting.is_secret for setting, _ in pairs)
-        warnings = self._warnings if has_secret else []
-        if self._text.startswith(BYTE_ORDER_MARK):
-            # Other TOML parsers reject a byte-order mark.
-            warnings = [*warnings, f"{self._source}: ignoring the leading byte-order mark"]
-        return pairs, warnings
+        return pairs, self._warnings if has_secret else []
 
 
 def _flatten(

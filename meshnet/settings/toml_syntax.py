@@ -4,59 +4,95 @@ from __future__ import annotations
 
 import re
 import tomllib
-from typing import Any, NamedTuple
+from typing import Any
 
-from meshnet.settings.text_files import BYTE_ORDER_MARK, QUOTES
+from meshnet.settings.text_files import InvalidFileError
 
-# tomllib needs quadratic time and memory for a dotted key: gigabytes for one of 100 kB.
-# The limit is lower at the start of a line, where only a multi-line string holds a dotted name.
-_KEY_PART = r"""[ \t]*+(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')[ \t]*+"""
-_DEEP_KEY = re.compile(rf"(?m)(?:\.{_KEY_PART}){{256}}|^[ \t\[]*+(?:{_KEY_PART}\.){{8}}")
-_MESSAGE = re.compile(r"(.*) \(at (?:line (\d+), column (\d+)|end of document)\)", re.DOTALL)
+# No file needs a depth above 4, and tomllib recurses into arrays.
+_MAX_DEPTH = 16
+# tomllib needs quadratic time and memory for a dotted key.
+_MAX_KEY_PARTS = 8
+# Longer than a policy's name. Python refuses to convert a very long integer.
+_MAX_WORD_CHARACTERS = 1024
+# A closing quote is optional, so that an unterminated string is scanned only once.
+TOKEN = re.compile(
+    r'''#[^\n]*+|"""(?:[^"\\]|\\.|"(?!""))*+"{0,5}|"(?:[^"\\\n]|\\.)*+"?'''
+    r"""|'''(?:[^']|'(?!''))*+'{0,5}|'[^'\n]*+'?|[\[\]{}=,.\n]|[^\s\[\]{}=,.#"']++""",
+    re.DOTALL,
+)
+"""Matches a comment, a string, a punctuation mark, a line ending or a bare word."""
 _STRINGS = re.compile(r""""(?:[^"\\]|\\.)*+"?|'[^']*+'?""")
-_WRONG_QUOTES = set("".join(QUOTES)) - set("\"'")
+_TYPOGRAPHIC_QUOTES = "\u201c\u201d\u201e\u2018\u2019\u00ab\u00bb"
+_SEPARATOR_HINTS = {
+    "Unclosed array": "expected a comma or ]",
+    "Unclosed inline table": "expected a comma or }",
+}
 # tomllib reports unquoted text with one of these, depending on whether it starts like a number.
-_VALUE_ERRORS = ("Invalid value", "Expected newline", "Unclosed array", "Unclosed inline table")
-_BARE_VALUE = re.compile(r"[^\s,\]}#]+")
-
-
-class SyntaxFault(NamedTuple):
-    """A syntax error. ``column`` is 0 at the end of the file. ``hint`` may be empty."""
-
-    cause: str
-    line: int
-    column: int
-    hint: str
+_VALUE_ERRORS = ("Invalid value", "Expected newline", *_SEPARATOR_HINTS)
+# An inline table may span lines, so tomllib reports a missing brace at whatever follows the table.
+_BRACE_ERRORS = ("Unclosed inline table", "Invalid initial character", "Expected '='")
+_BARE_VALUE = re.compile(r"[^\s,\[\]{}#]+")
 
 
 def parse_toml(text: str) -> dict[str, Any]:
-    """Parse a file's text. Raises ValueError with one line that quotes no value."""
-    text = text.removeprefix(BYTE_ORDER_MARK)
+    """Parse a text that `decode_text` returned. Raises InvalidFileError, which quotes no value."""
+    if "\0" in text:
+        cause = "the file contains a NUL byte; save it as UTF-8 text"
+        raise InvalidFileError(cause, _count_lines(text, text.index("\0")))
+    end = _find_excess(text)
     try:
-        if _DEEP_KEY.search(text):
-            raise RecursionError
-        return tomllib.loads(text)
-    except RecursionError:
-        raise ValueError("invalid TOML: nested too deeply") from None
+        # A syntax error before the excess, such as a missing bracket, may be its cause.
+        document = tomllib.loads(text[:end])
     except tomllib.TOMLDecodeError as error:
-        fault = explain_error(text, error)
-        position = f"column {fault.column}" if fault.column else "end of file"
-        message = f"{fault.cause} (at line {fault.line}, {position})"
-        raise ValueError(f"invalid TOML: {message}{fault.hint and '; '}{fault.hint}") from None
-    except ValueError as error:  # An integer has too many digits.
-        raise ValueError(f"invalid TOML: {error}") from None
+        if end is None or error.pos < end:
+            raise _explain_error(text, error) from None
+    if end is not None:
+        cause = "a value is nested too deeply, or is too long"
+        raise InvalidFileError(cause, _count_lines(text, end))
+    return document
 
 
-def explain_error(text: str, error: tomllib.TOMLDecodeError) -> SyntaxFault:
-    """Locate an error of tomllib in ``text``, and find its likely cause."""
-    found = _MESSAGE.fullmatch(str(error))
-    cause, line, column = found.groups() if found else (str(error), None, None)
-    number = int(line) if line else text.rstrip().count("\n") + 1
-    faulty_line = "".join(text.split("\n")[number - 1 : number])
-    hint = _find_wrong_character(faulty_line.removesuffix("\r"))
-    if not hint and column and cause.startswith(_VALUE_ERRORS):
-        hint = _explain_bare_value(cause, faulty_line, int(column) - 1)
-    return SyntaxFault(cause, number, int(column or 0), hint)
+def _count_lines(text: str, end: int) -> int:
+    return text.count("\n", 0, end) + 1
+
+
+def _find_excess(text: str) -> int | None:
+    """Return the index of the first token that is nested too deeply or is oversized, if any."""
+    depth = dots = 0
+    for found in TOKEN.finditer(text):
+        token = found[0]
+        depth += (token in "[{") - (token in "]}")
+        dots = 0 if token in "=,\n" else dots + (token == ".")
+        is_oversized = len(token) > _MAX_WORD_CHARACTERS and token[0] not in "\"'#"
+        if depth > _MAX_DEPTH or dots >= _MAX_KEY_PARTS or is_oversized:
+            return found.start()
+    return None
+
+
+def _explain_error(text: str, error: tomllib.TOMLDecodeError) -> InvalidFileError:
+    """Return the line and the likely cause of an error of tomllib."""
+    is_at_end = error.pos == len(text)
+    number = _count_lines(text, len(text.rstrip())) if is_at_end else error.lineno
+    hint = _find_wrong_character(text.split("\n")[number - 1]) or _explain_bare_value(text, error)
+    if not hint and (brace := _find_unclosed_brace(text, error)) is not None:
+        return InvalidFileError("invalid TOML: a { has no closing }", _count_lines(text, brace))
+    hint = hint or _SEPARATOR_HINTS.get(error.msg, "")
+    position = "the end of the file" if is_at_end else f"column {error.colno}"
+    return InvalidFileError(f"invalid TOML at {position}: {error.msg}{hint and '; '}{hint}", number)
+
+
+def _find_unclosed_brace(text: str, error: tomllib.TOMLDecodeError) -> int | None:
+    """Return the index of the brace whose missing counterpart has caused ``error``, if any."""
+    is_closed_later = "}" in text[error.pos :].partition("{")[0]
+    if is_closed_later or not error.msg.startswith(_BRACE_ERRORS):
+        return None
+    opened = []
+    for found in TOKEN.finditer(text, 0, error.pos):
+        if found[0] == "{":
+            opened.append(found.start())
+        elif found[0] == "}":
+            opened.pop()
+    return opened[-1] if opened else None
 
 
 def _find_wrong_character(line: str) -> str:
@@ -64,7 +100,7 @@ def _find_wrong_character(line: str) -> str:
 
     code = _STRINGS.sub('""', line).partition("#")[0]
     for character in code:
-        if character in _WRONG_QUOTES:
+        if character in _TYPOGRAPHIC_QUOTES:
             return f'replace the typographic quote {character} with "'
         if not character.isprintable() and character != "\t":
             name = unicodedata.name(character, "control character").lower()
@@ -72,11 +108,12 @@ def _find_wrong_character(line: str) -> str:
     return ""
 
 
-def _explain_bare_value(cause: str, line: str, index: int) -> str:
-    """Return a hint for the unquoted text at ``index``, of which tomllib may have read a number."""
-    text = _BARE_VALUE.match(line, index)
-    if not text or not (cause == "Invalid value" or line[:index][-1:].isalnum()):
+def _explain_bare_value(text: str, error: tomllib.TOMLDecodeError) -> str:
+    """Return a hint for unquoted text at an error, of which tomllib may have read a number."""
+    value = _BARE_VALUE.match(text, error.pos)
+    is_value = error.msg == "Invalid value" or text[: error.pos][-1:].isalnum()
+    if not (value and is_value and error.msg.startswith(_VALUE_ERRORS)):
         return ""
-    if text[0].lower() in ("true", "false"):
+    if value[0].lower() in ("true", "false"):
         return "write true and false in lower case"
     return "enclose text in double quotes"

@@ -97,4 +97,5 @@ def _strip_command(text: str) -> str:
 
 def _normalise(text: str) -> str:
     """Remove a BOM, upper case and white space, including the line breaks of wrapped text."""
+    # A variable or a library's caller supplies text that no file reader has decoded.
     return "".join(text[:_MAX_CHARACTERS].lstrip("\ufeff").split()).lower()

@@ -41,6 +41,7 @@ ENCODINGS: dict[str, Callable[[str], bytes]] = {
     "byte-order mark": lambda text: f"\ufeff{text}\r\n".encode(),
     "UTF-16": lambda text: f"\ufeff{text}\r\n".encode("utf-16-le"),
     "UTF-16 big-endian": lambda text: f"\ufeff{text}\n".encode("utf-16-be"),
+    "mark before a blank line": lambda text: f"\ufeff\r\n{text}\r\n".encode(),
     "leading blank lines": lambda text: f"\r\n\n{text}\n".encode(),
 }
 
@@ -49,7 +50,8 @@ ENCODINGS: dict[str, Callable[[str], bytes]] = {
 def test_secret_is_independent_of_file_encoding(
     tmp_path: Path, save: Callable[[str], bytes]
 ) -> None:
-    assert parse_with_password(tmp_path, save("grün wie Gras")).mesh.password == "grün wie Gras"
+    config = parse_with_password(tmp_path, save("grün wie Gras"))
+    assert (config.mesh.secrets, config.warnings) == (("grün wie Gras",), ())
     key = parse_options(["--key-file", write_file(tmp_path, save(KEY))], {}).mesh
     assert key.secrets == (bytes(range(32)),)
 
@@ -59,9 +61,37 @@ def test_toml_is_independent_of_file_encoding(tmp_path: Path, save: Callable[[st
     assert parse_with_toml(tmp_path, save('nickname = "Grün"')).mesh.nickname == "Grün"
 
 
-def test_unstripped_password_is_also_accepted_with_a_warning(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "content",
+    [
+        "\ufeff\ufeffgrün\n".encode(),
+        "\ufeffgrün\n".encode("utf-16"),
+        "\n\ufeff\n\ufeffgrün".encode(),
+        "grün\n\0".encode(),
+        "grün\n".encode() + b"#" * 2**21 + b"\xff",
+        b"\n" * 8189 + "grün\n".encode(),
+    ],
+    ids=["two marks", "two in UTF-16", "later marks", "later NUL", "long rest", "split character"],
+)
+def test_password_is_the_first_line_without_any_mark(tmp_path: Path, content: bytes) -> None:
+    """Release 0.5 derives its key from the same text."""
+    assert parse_with_password(tmp_path, content).mesh.password == "grün"
+
+
+@pytest.mark.timeout(10)
+def test_password_is_read_from_a_pipe_that_stays_open() -> None:
+    reader, writer = os.pipe()
+    try:
+        os.write(writer, b"\nsecret\n")
+        assert parse_options(["--password-file", f"/dev/fd/{reader}"], {}).mesh.password == "secret"
+    finally:
+        os.close(reader)
+        os.close(writer)
+
+
+def test_unstripped_variable_is_also_accepted_with_a_warning() -> None:
     """A library peer offers its password verbatim."""
-    config = parse_with_password(tmp_path, "\ufeffsecret\n")
+    config = parse_options([], {"MESHNET_PASSWORD": "\ufeffsecret"})
     assert config.mesh.secrets == ("secret", "\ufeffsecret")
     [warning] = config.warnings
     assert "byte-order mark" in warning
@@ -111,6 +141,8 @@ def test_clean_password_causes_no_warning(tmp_path: Path) -> None:
     [
         ("secret".encode("utf-16-le"), "NUL.*UTF-8"),
         ("grün".encode("latin-1"), "not UTF-8"),
+        (b"a\n\xff\x80", "not UTF-8"),
+        (b"\xef", "not UTF-8"),
         (b"\r\n", "is empty"),
     ],
 )
@@ -173,7 +205,7 @@ def test_invalid_value_error_shows_the_remedy(tmp_path: Path, text: str, expecte
     "line", ["password = s3cret", "password: s3cret", 'password = "s3cret', "password = [s3cret]"]
 )
 def test_syntax_error_names_file_and_line_but_no_password(tmp_path: Path, line: str) -> None:
-    with pytest.raises(ConfigError, match=f"^--config {tmp_path}/file: .*line 2,") as caught:
+    with pytest.raises(ConfigError, match=f"^--config {tmp_path}/file: line 2: ") as caught:
         parse_with_toml(tmp_path, f"mtu = 1400\n{line}")
     assert "s3cret" not in str(caught.value)
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import click
 
 from meshnet.errors import ApiError
-from meshnet.settings.text_files import BYTE_ORDER_MARK, MAX_FILE_BYTES, decode_text, open_text
+from meshnet.settings.text_files import name_errors, read_text
 
 _OPTION = "--recovery-key-file"
 _KEY = re.compile(r"meshnet-recovery-\w+")
@@ -32,13 +32,15 @@ def read_recovery_key(path: Path | None, action: str) -> str:
     """Return the key for ``action``, which may be invalid. Raises MeshError if there is none."""
     text = ""
     if path is not None:
-        with open_text(_OPTION, path) as file:  # Errors omit the path, which may be the key itself.
-            text = file.read()
+        # Errors omit the path, which may be the key itself.
+        with name_errors(_OPTION), path.open("rb") as file:
+            text = read_text(file)
     elif has_terminal():
         text = click.prompt("Recovery key", hide_input=True, err=True)
     elif sys.stdin is not None:
-        text = decode_text("stdin", sys.stdin.buffer.read(MAX_FILE_BYTES)).read()
-    if not (text := text.lstrip(BYTE_ORDER_MARK).strip()):
+        with name_errors("stdin"):
+            text = read_text(sys.stdin.buffer)
+    if not (text := text.strip()):
         remedy = f"enter it at a terminal, or pass it on stdin or with {_OPTION}"
         raise ApiError(f"{action} needs the recovery key; {remedy}", "needs_recovery_key")
     # The input may be the saved output of `meshnet lock`. A key by itself may span lines.

@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import re
-import tomllib
 from collections.abc import Iterator, Mapping
 from typing import Any
 
 from meshnet.errors import ConfigError
 from meshnet.settings.conversion import normalise_key
 from meshnet.settings.core import CORE
+from meshnet.settings.text_files import decode_text, name_errors
 from meshnet.settings.toml_syntax import parse_toml
 from meshnet.settings.toml_writer import format_pair
 
-_BYTE_ORDER_MARK = "\ufeff"  # Some editors write one; the node ignores it.
+# A byte-order mark counts as a line, so that it stays first. `splitlines` would split at U+2028.
+_LINE = re.compile(r"^\ufeff|[^\r\n]*+(?:\r\n?|\n)|.+")
 _CORE_NAMES = {normalise_key(setting.name): setting.name for setting in CORE}
 
 TomlValue = str | int | bool | list[str]
@@ -28,13 +29,12 @@ def update_settings(text: str, changes: Mapping[str, TomlValue]) -> str:
     >>> update_settings('mtu = 1300  # tested\\ntap = "m0"\\n', {"tap": "m1"})
     'mtu = 1300  # tested\\ntap = "m1"\\n'
     """
-    bom = _BYTE_ORDER_MARK if text.startswith(_BYTE_ORDER_MARK) else ""
     pending = {normalise_key(name): (name, value) for name, value in changes.items()}
     head: list[str] = []
     sections: list[str] = []
     section = ""
-    for statement in _split_statements(text.removeprefix(bom)):
-        parsed = tomllib.loads(statement)
+    for statement in _split_statements(text):
+        parsed = _parse_text(statement)
         if statement.lstrip().startswith("["):
             section = f"{next(iter(parsed))}-"
         else:
@@ -46,7 +46,7 @@ def update_settings(text: str, changes: Mapping[str, TomlValue]) -> str:
     if pending and head and not head[-1].endswith("\n"):
         head.append("\n")
     added = [_format_line(*change) for change in pending.values()]
-    return bom + "".join([*head, *added, *sections])
+    return "".join([*head, *added, *sections])
 
 
 def remove_setting(text: str, name: str) -> str:
@@ -70,11 +70,14 @@ def _pop_change(
 
 def parse_settings(text: str) -> dict[str, Any]:
     """Parse TOML into a flat dict, with core settings under canonical names. Raises ConfigError."""
-    try:
-        found = _flatten(parse_toml(text))
-    except ValueError as error:
-        raise ConfigError(f"the configuration file is {error}") from None
+    found = _flatten(_parse_text(text))
     return {_CORE_NAMES.get(normalise_key(key), key): value for key, value in found.items()}
+
+
+def _parse_text(text: str) -> dict[str, Any]:
+    """Parse TOML as the node would after reading it from a file. Raises ConfigError."""
+    with name_errors("the configuration file"):
+        return parse_toml(decode_text(text.encode(errors="surrogatepass")))
 
 
 def _flatten(table: Mapping[str, Any]) -> dict[str, Any]:
@@ -96,13 +99,13 @@ def as_list(value: object) -> list[Any]:
 def _split_statements(text: str) -> Iterator[str]:
     """Split TOML text into statements, each made of whole lines that parse on their own."""
     parse_settings(text)
-    lines = re.findall(r".*\n|.+", text)  # `splitlines` would also split at other characters.
+    lines = _LINE.findall(text)
     first = 0
     for end in range(1, len(lines) + 1):
         part = "".join(lines[first:end])
         try:
-            tomllib.loads(part)
-        except ValueError:
+            _parse_text(part)
+        except ConfigError:
             continue  # The value continues on the next line.
         yield part
         first = end

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import getpass
+import io
 import os
 import secrets
 import select
@@ -10,7 +11,7 @@ import stat
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from meshnet.errors import ConfigError
 from meshnet.node.install import membership, paths
@@ -18,7 +19,7 @@ from meshnet.node.install.config_editor import TomlValue, as_list
 from meshnet.node.install.file_plan import PlannedFile
 from meshnet.node.install.script_input import is_stdin_a_script
 from meshnet.settings.secret_files import is_spent
-from meshnet.settings.text_files import MAX_FILE_BYTES, open_text
+from meshnet.settings.text_files import name_errors, read_lines, read_text
 from meshnet.wire.tokens import is_token
 
 _SECRET_FILES = {"password-file": paths.PASSWORD, "key-file": paths.KEY, "token-file": paths.TOKEN}
@@ -138,9 +139,9 @@ def _read_secret(option: str, names: object) -> str:
     if len(names := [names] if isinstance(names, str) else as_list(names)) != 1:
         raise ConfigError(f"{option} takes one file here; list several in the configuration file")
     if names == ["-"]:
-        return _read_line()
-    with open_text(f"{option} {names[0]}", Path(names[0])) as file:
-        return file.read()
+        return f"{_read_line()}\n"
+    with name_errors(f"{option} {names[0]}"), Path(names[0]).open("rb") as file:
+        return read_text(file)
 
 
 def _read_password(*, is_needed: bool, may_prompt: bool) -> str:
@@ -162,8 +163,6 @@ def _read_password(*, is_needed: bool, may_prompt: bool) -> str:
 
 
 def _read_line() -> str:
-    """Read a secret's line from stdin. Raises ConfigError if it has no end."""
-    line = sys.stdin.readline(MAX_FILE_BYTES)
-    if len(line) == MAX_FILE_BYTES:
-        raise ConfigError("the password or key on stdin is too long: the limit is 1 MiB")
-    return line
+    """Read a secret's line from stdin. Raises ConfigError."""
+    with name_errors("stdin"):
+        return next(read_lines(cast("io.BufferedReader", sys.stdin.buffer)))

@@ -17,6 +17,7 @@ from meshnet.settings.toml_writer import format_entry
 
 COVERS = (
     "meshnet.features.policy.native.policy_file",
+    "meshnet.settings.toml_syntax",
     "meshnet.containers.selectors",
 )
 
@@ -43,7 +44,7 @@ _FAULTS = {
     '"sctp"': ["0", '"3-2"', '"1/x"', '"x"', '"icmp"'],
     "audit = true": ["guards = true", "adit = true", "audit = ["],
     "ports = [9]": ["ports = []", "[db.connect.x]", "[a]\nselect = 'a=b'\naccept = 1"],
-    "{}": ["1"],
+    "{}": ["1", "{", "{ a = 1", "{ a = 1\nb = 2 }", "{ a = True }", "\u201c", "\u200b"],
 }
 
 
@@ -67,7 +68,7 @@ def check(data: bytes) -> None:
             assert parse_file(text).policies == {name: spec}
             assert parse_policy_spec(pack_policy(spec)) == (spec, True)
         return
-    assert 0 < line <= data.count(b"\n") + 1
+    assert 0 < line <= data.count(b"\n") + data.count(b"\r") + 1
     assert message.isprintable()
 
 

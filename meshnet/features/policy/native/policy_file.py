@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import codecs
 import re
-import tomllib
 from collections.abc import Callable, Collection, Iterator
 from difflib import get_close_matches
 from typing import Any, NamedTuple
@@ -25,7 +23,8 @@ from meshnet.features.policy.native.specs import (
     RuleSpec,
     is_trusted,
 )
-from meshnet.settings.toml_syntax import explain_error
+from meshnet.settings.text_files import InvalidFileError, decode_text
+from meshnet.settings.toml_syntax import TOKEN, parse_toml
 from meshnet.settings.toml_writer import format_key
 
 # The size for which the compiler's speed is measured.
@@ -45,17 +44,6 @@ _SYNONYMS = {
 }
 KeyPath = tuple[str | int, ...]
 """The keys and array indexes that lead to a value."""
-# A policy file needs a depth of 4. tomllib needs quadratic time for a dotted key, and recurses into
-# arrays.
-_MAX_DEPTH = 16
-# Longer than a policy's name. Python refuses to convert a very long integer.
-_MAX_WORD_CHARACTERS = 1024
-# A closing quote is optional, so that an unterminated string is scanned only once.
-_TOKEN = re.compile(
-    r'''#[^\n]*+|"""(?:[^"\\]|\\.|"(?!""))*+"{0,5}|"(?:[^"\\\n]|\\.)*+"?'''
-    r"""|'''(?:[^']|'(?!''))*+'{0,5}|'[^'\n]*+'?|[\[\]{}=,.\n]|[^\s\[\]{}=,.#"']++""",
-    re.DOTALL,
-)
 
 
 class PolicyFile(NamedTuple):
@@ -74,57 +62,35 @@ class _InvalidValueError(Exception):
         self.path = path
 
 
-def decode_file(content: bytes | str, filename: str = "") -> str:
-    """Return a file's text without a byte-order mark. Raises PolicyError."""
+def parse_file(content: bytes | str, filename: str = "") -> PolicyFile:
+    """Parse and validate a policy file. Raises PolicyError with the line and the cause."""
     if not isinstance(content, bytes | str):
         raise TypeError(f"expected a file's content as str or bytes, not {type(content).__name__}")
     raw = content if isinstance(content, bytes) else content.encode(errors="surrogatepass")
-    if len(raw) > MAX_FILE_BYTES:
-        raise _build_error(filename, 0, f"the file exceeds the limit of {MAX_FILE_BYTES >> 10} KiB")
-    encoding = "utf-16" if raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8"
+    text = ""
     try:
-        text = raw.decode(encoding).removeprefix("\ufeff")
-    except UnicodeDecodeError as error:
-        line = raw[: error.start].decode(encoding, "replace").count("\n") + 1
-        cause = f"invalid {encoding.upper()}; save the file as UTF-8"
-        raise _build_error(filename, line, cause) from None
-    if "\0" in text:
-        line = text.count("\n", 0, text.index("\0")) + 1
-        raise _build_error(filename, line, "a NUL byte, as in UTF-16; save the file as UTF-8")
-    return text
-
-
-def parse_file(content: bytes | str, filename: str = "") -> PolicyFile:
-    """Parse and validate a policy file. Raises PolicyError with the line and the cause."""
-    text = decode_file(content, filename)
-    if line := find_excessive_line(text):
-        raise _build_error(filename, line, "a value is nested too deeply, or is too long")
-    try:
-        return _read_document(tomllib.loads(text))
-    except tomllib.TOMLDecodeError as error:
-        raise _build_error(filename, *_explain_syntax_error(text, error)) from None
+        text = decode_text(raw, MAX_FILE_BYTES)
+        return _read_document(parse_toml(text))
+    except InvalidFileError as error:
+        raise build_error(filename, error.line, _explain_error(text, error.cause)) from None
     except _InvalidValueError as error:
         policy = f"[{format_key(str(error.path[0]))}]: " if len(error.path) > 1 else ""
         cause = str(error) if error.path[0] == UNGUARDED else f"{policy}{error}"
-        raise _build_error(filename, find_line(text, error.path), cause) from None
+        raise build_error(filename, find_line(text, error.path), cause) from None
 
 
-def _build_error(filename: str, line: int, cause: str) -> PolicyError:
+def build_error(filename: str, line: int, cause: str) -> PolicyError:
+    """Return the error for an invalid policy file. ``line`` is 0 if no line is at fault."""
     location = ", ".join(filter(None, (filename, f"line {line}" if line else "")))
     return PolicyError(f"{location}: {cause}" if location else cause, "invalid_policy", line)
 
 
-def _explain_syntax_error(text: str, error: tomllib.TOMLDecodeError) -> tuple[int, str]:
-    cause, line, column, hint = explain_error(text, error)
+def _explain_error(text: str, cause: str) -> str:
     if re.search(r'^ *"?apiVersion"?:', text, re.MULTILINE):
-        return line, "this is a Kubernetes manifest, not TOML; apply it with kubectl"
-    if cause.startswith("Cannot declare"):
-        return line, "this table is declared twice; a policy's name must be unique"
-    faulty_line = "".join(text.split("\n")[line - 1 : line])
-    if faulty_line.count("{") > faulty_line.count("}"):
-        return line, "invalid TOML: a rule must end on the line on which it starts, as { ... }"
-    position = f"column {column}" if column else "the end of the file"
-    return line, f"invalid TOML at {position}: {cause}{hint and '; '}{hint}"
+        return "this is a Kubernetes manifest, not TOML; apply it with kubectl"
+    if "Cannot declare" in cause:
+        return "this table is declared twice; a policy's name must be unique"
+    return cause
 
 
 def _read_document(document: dict[str, Any]) -> PolicyFile:
@@ -276,22 +242,10 @@ def _check_size(path: KeyPath, record: bytes, remedy: str) -> None:
 def _tokenise(text: str) -> Iterator[tuple[str, int]]:
     """Yield each token except comments, with the number of the line on which it starts."""
     line = 1
-    for found in _TOKEN.finditer(text):
+    for found in TOKEN.finditer(text):
         if not (token := found[0]).startswith("#"):
             yield token, line
             line += token.count("\n")
-
-
-def find_excessive_line(text: str) -> int:
-    """Return the first line that is nested too deeply or has an oversized word, or else 0."""
-    depth = dots = 0
-    for token, line in _tokenise(text):
-        depth += (token in "[{") - (token in "]}")
-        dots = 0 if token in "=,\n" else dots + (token == ".")
-        is_oversized = len(token) > _MAX_WORD_CHARACTERS and token[0] not in "\"'"
-        if depth > _MAX_DEPTH or dots > _MAX_DEPTH or is_oversized:
-            return line
-    return 0
 
 
 def find_line(text: str, path: KeyPath) -> int:
@@ -355,7 +309,7 @@ class _Scanner:
 
     def _read_key(self, end: str) -> list[str]:
         words = (word for word in iter(self._advance, end) if word != ".")
-        return [tomllib.loads(f"k={w}")["k"] if w[0] in "\"'" else w for w in words]
+        return [parse_toml(f"k={w}")["k"] if w[0] in "\"'" else w for w in words]
 
     def _accept(self, token: str) -> bool:
         return self._token == token and bool(self._advance())

@@ -121,6 +121,16 @@ def test_the_example_of_the_reference_page_is_valid():
         ("192.0.2.0/24", "fe80::1%eth0", 8, "zone"),
         ("192.0.2.0/24", "::ffff:192.0.2.1", 8, "IPv4"),
         ('{ from = "192.0.2.0/24" }', '"192.0.2.0/24"', 8, "from"),
+        ('"udp"] }', '"udp"]', 7, "closing }"),
+        ('/24" },', '/24"', 8, "closing }"),
+        ("80 }", "80", 9, "closing }"),
+        ("{ ports = 80 },", "{ ports = 80,\n" * 20, 9, "closing }"),
+        ("connect = []", "connect = [{ ports = 1", 11, "closing }"),
+        ('/24" },', '/24" }', 9, "comma or ]"),
+        ('api", ports', 'api"\nports', 8, "comma or }"),
+        ('"service=api", ports', "service=api,\nports", 7, "double quotes"),
+        ('"service=api"', "\u201cservice=api\u201d", 7, "typographic"),
+        ('"service=api"', "`service=api`", 7, "double quotes"),
         ("ports = 80", "ports = []", 9, "empty"),
         ("ports = 80", "port = 80", 9, "'ports'"),
         ("ports = 80", "ports = " + "9" * 5000, 9, "long"),
@@ -138,17 +148,17 @@ def test_the_example_of_the_reference_page_is_valid():
 )
 def test_a_fault_is_reported_with_its_line_and_cause(old, new, line, named):
     assert TEXT.count(old) == 1
-    for newline in ("\n", "\r\n"):
+    for newline in ("\n", "\r\n", "\r"):
         error = refuse(TEXT.replace(old, new).replace("\n", newline))
         assert error.line == line
         assert named in str(error).partition(f"p.toml, line {line}: ")[2]
 
 
-def test_a_rule_can_span_lines_only_where_tomllib_reads_toml_1_1():
-    for newline in ("\n", "\r\n"):
-        text = TEXT.replace('api", ports', 'api",\nports').replace("\n", newline)
-        assert parse_file(text) == PARSED
-        assert refuse(text.replace("5432", "0")).line == 8
+@pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
+def test_a_rule_can_span_lines_and_end_in_a_comma(newline):
+    text = TEXT.replace('api", ports', 'api",\nports').replace(" }", ", }").replace("\n", newline)
+    assert parse_file(text) == PARSED
+    assert refuse(text.replace("5432", "0")).line == 8
 
 
 def test_the_line_is_found_after_multi_line_strings_and_in_arrays_of_tables():
@@ -177,6 +187,8 @@ ports = [
     [
         (TEXT.encode("utf-16-le"), 1, "UTF-8"),
         (b"\n\n# caf\xe9", 3, "UTF-8"),
+        (b"\xef\xbb\xbf\r\r\xe9", 3, "UTF-8"),
+        ("\n#\n".encode("utf-16") + b"#", 3, "UTF-16"),
         ("# \udc80", 1, "UTF-8"),
         ("apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy", 1, "kubectl"),
     ],

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshnet.errors import ConfigError
-from meshnet.node.install.config_editor import parse_settings, update_settings
+from meshnet.node.install.config_editor import parse_settings, remove_setting, update_settings
 
 EDITED = """\
 # The cellar's host.
@@ -47,6 +47,20 @@ def test_bom_and_line_endings_are_preserved(text: str) -> None:
     changed = update_settings(text, {"tap": "m1"})
     assert changed.startswith(text)
     assert parse_settings(changed) == {**parse_settings(text), "tap": "m1"}
+
+
+@pytest.mark.parametrize("mark", ["", "\ufeff"])
+@pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
+def test_edit_keeps_the_other_settings_however_the_file_is_saved(mark: str, end: str) -> None:
+    section = f"[dns]{end}ttl = 1{end}"
+    assert remove_setting(f"{mark}open = true{end}{section}", "open") == mark + section
+    changed = update_settings(mark + section, {"tap": "m1"})
+    assert parse_settings(changed) == {"tap": "m1", "dns-ttl": 1}
+
+
+def test_inline_table_of_several_lines_is_replaced() -> None:
+    text = "dns = {\n  ttl = 1,\n}\nmtu = 1300\n"
+    assert update_settings(text, {"dns-ttl": 5}) == "dns-ttl = 5\nmtu = 1300\n"
 
 
 def test_invalid_toml_is_rejected() -> None:

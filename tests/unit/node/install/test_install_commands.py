@@ -123,8 +123,7 @@ def test_syntax_error_names_the_installed_file_and_line(
     with pytest.raises(ConfigError) as caught:
         installer.install([], ["meshnet"], lambda _: None)
     assert str(settings) in str(caught.value)
-    assert "meshnet.toml: invalid TOML" in str(caught.value)
-    assert "line 2," in str(caught.value)
+    assert "meshnet.toml: line 2: invalid TOML" in str(caught.value)
 
 
 class FakeService:
