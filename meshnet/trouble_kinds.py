@@ -7,6 +7,7 @@ import re
 from functools import cache
 from pathlib import Path
 from typing import Literal, NamedTuple
+lazy import tomllib
 
 
 class Scope(enum.Enum):
@@ -35,8 +36,6 @@ class TroubleKind(NamedTuple):
 @cache
 def load_catalogue() -> dict[str, TroubleKind]:
     """Return the kind of every built-in trouble by its id."""
-    import tomllib
-
     source = Path(__file__).with_suffix(".toml").read_text(encoding="utf-8")
     catalogue = {}
     for id_, row in tomllib.loads(source).items():

@@ -6,6 +6,7 @@ import re
 from collections.abc import Callable
 
 import click
+lazy from click.shell_completion import get_completion_class
 
 from meshnet.cli.help_text import DocumentedCommand
 from meshnet.client import Client
@@ -21,8 +22,6 @@ _SAFE_NAME = re.compile(r"\w[\w.:/-]*")
 
 def build_script(root: click.Command, shell: str) -> str:
     """Return the script that makes ``shell`` complete the arguments of `meshnet`."""
-    from click.shell_completion import get_completion_class
-
     completion_class = get_completion_class(shell)
     assert completion_class is not None, "click supports bash, fish and zsh"
     script = completion_class(root, {}, "meshnet", "_MESHNET_COMPLETE").source()

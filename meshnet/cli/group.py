@@ -6,6 +6,7 @@ import fnmatch
 import sys
 from collections.abc import Mapping
 from itertools import takewhile
+lazy from difflib import get_close_matches
 
 import click
 
@@ -86,8 +87,6 @@ class CommandGroup(DocumentedCommand, click.Group):
 
     def _suggest(self, name: str, operands: list[str]) -> str:
         """Name the subcommands that are called ``name``, else similar commands, else all."""
-        from difflib import get_close_matches
-
         groups = {key: each for key, each in self.commands.items() if isinstance(each, click.Group)}
         # kubectl puts the verb first, as in `get services`.
         nouns = [noun for each in operands for noun in _ALIASES.get(each, (each,))]

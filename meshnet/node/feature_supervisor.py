@@ -7,7 +7,7 @@ import contextlib
 import json
 import logging
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 from meshnet._util.backoff import compute_backoff_s
 from meshnet.aio import clock
@@ -21,13 +21,12 @@ from meshnet.node.host_report import build_node_report
 from meshnet.settings.setting import Setting, Settings
 from meshnet.troubles import Trouble
 from meshnet.values import Value
-
-if TYPE_CHECKING:
-    from meshnet.http.messages import Routes
-    from meshnet.http.server import HttpServer
-    from meshnet.ids import Interface
-    from meshnet.report import Report
-    from meshnet.settings.options import NodeConfig
+lazy from meshnet.http.messages import Routes
+lazy from meshnet.http.server import HttpServer
+lazy from meshnet.ids import Interface
+lazy from meshnet.node.api.handlers import CORE_ROUTES
+lazy from meshnet.report import Report
+lazy from meshnet.settings.options import NodeConfig
 
 # Restart with exponential backoff, so that a crash loop floods neither the log nor the CPU. The
 # backoff resets once a feature has run for STABLE_AFTER_S.
@@ -355,8 +354,6 @@ def _register_routes(
 
 
 async def _start_server(option: str, address: tuple[str, int]) -> _Server:
-    from meshnet.http.server import HttpServer
-
     bound = listen_tcp(*address, option)
     routes: dict[tuple[str, str], Any] = {}
     server = _Server(HttpServer(routes), routes, join_host_port(*bound.getsockname()[:2]))
@@ -374,10 +371,7 @@ def _check_parts(name: str, parts: Parts) -> None:
     """Raise ConfigError if a feature's task is not a coroutine or its API route is reserved."""
     if parts.work is not None and not asyncio.iscoroutine(parts.work):
         raise ConfigError(f"feature {name}: work must be a coroutine object; pass work(), not work")
-    if parts.routes and name not in BUILT_IN:
-        # A test checks the routes of the built-in features.
-        from meshnet.node.api.handlers import CORE_ROUTES
-
+    if parts.routes and name not in BUILT_IN:  # A test checks the built-in features' routes.
         for method, path in parts.routes.keys() & CORE_ROUTES.keys():
             raise ConfigError(f"feature {name}: route {method} {path} is reserved by the node")
 

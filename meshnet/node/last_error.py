@@ -11,12 +11,11 @@ from pathlib import Path
 
 from meshnet.errors import shorten
 from meshnet.settings.paths import get_error_path
+lazy from meshnet.client import Client
 
 
 def record_error(api: Path, message: str) -> None:
     """Record why the node of the socket ``api`` exits, unless another node is serving there."""
-    from meshnet.client import Client
-
     path = get_error_path(api)
     with contextlib.suppress(OSError):
         if Client(api).answers:

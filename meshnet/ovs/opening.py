@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 from meshnet.errors import ConfigError
 from meshnet.fastpath import open_kernel_path
 from meshnet.ovs.stale_tunnels import remove_tunnels
-
-if TYPE_CHECKING:
-    from meshnet.aio.mesh import Mesh
-    from meshnet.ids import PeerName
-    from meshnet.linux.fastpath.tunnels import Tunnels
-    from meshnet.ports import FastPath
+lazy from meshnet.aio.mesh import Mesh
+lazy from meshnet.ids import PeerName
+lazy from meshnet.linux.fastpath.tunnels import Tunnels
+lazy from meshnet.linux.fastpath.vxlan import VxlanTunnels
+lazy from meshnet.ovs.odp import OdpTunnels
+lazy from meshnet.ovs.switch import SwitchTunnels
+lazy from meshnet.ports import FastPath
 
 
 async def open_fast_path(
@@ -47,16 +48,10 @@ async def open_fast_path(
         # A running ovs-vswitchd comes first, because it deletes all other kernel datapaths when it
         # starts or gets its first bridge (open_dpif_backer in its ofproto/ofproto-dpif.c).
         if driver != "odp":
-            from meshnet.ovs.switch import SwitchTunnels
-
             drivers.append(SwitchTunnels(tap, peer, vni=vni, port=port, kernel_only=not driver))
         if driver != "ovs":
-            from meshnet.ovs.odp import OdpTunnels
-
             drivers.append(OdpTunnels(tap, peer, vni=vni, port=port))
         if vxlan_fallback:
-            from meshnet.linux.fastpath.vxlan import VxlanTunnels
-
             drivers.insert(1, VxlanTunnels(tap, peer, vni=vni, port=port))
         return drivers
 

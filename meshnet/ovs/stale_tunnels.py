@@ -8,6 +8,8 @@ from meshnet.errors import FastPathError
 from meshnet.ids import PeerName
 from meshnet.linux.fastpath.stale_tunnels import remove_vxlan_tunnels
 from meshnet.ovs import get_default_rundir, has_switch
+lazy from meshnet.ovs.odp import remove_stale_datapaths
+lazy from meshnet.ovs.switch import remove_stale_bridges
 
 
 def remove_tunnels(peer: PeerName, *, tap: str = "") -> list[str]:
@@ -16,13 +18,9 @@ def remove_tunnels(peer: PeerName, *, tap: str = "") -> list[str]:
     def remove_switches(has_devices: bool) -> list[str]:
         removed: list[str] = []
         if has_devices:
-            from meshnet.ovs.odp import remove_stale_datapaths
-
             removed += remove_stale_datapaths(peer)
         if has_switch(get_default_rundir()):
             # A switch restarted since then has recreated the bridge's device without its alias.
-            from meshnet.ovs.switch import remove_stale_bridges
-
             with contextlib.suppress(FastPathError):
                 removed += remove_stale_bridges(peer)
         return removed

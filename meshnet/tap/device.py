@@ -30,6 +30,7 @@ from meshnet.tap.offload_probe import probe_offload
 from meshnet.wire.offload.runs import MAX_SUPER_FRAME_BYTES
 from meshnet.wire.offload.tx_buffer import TxBuffer
 from meshnet.wire.offload.virtio import NO_OFFLOAD_HEADER, VIRTIO_HEADER_BYTES, complete_packet
+lazy from meshnet.linux.plaintext_guard import NftablesGuard
 
 try:
     import pytun
@@ -245,8 +246,6 @@ class Tap(TapQueue):
         return fd
 
     def open_plaintext_guard(self, peer: PeerName, *, vni: int, mark: int) -> PlaintextGuard:
-        from meshnet.linux.plaintext_guard import NftablesGuard
-
         return NftablesGuard(peer, vni=vni, mark=mark)
 
     def _enable_offloads(self, offloads: Iterable[Offload]) -> None:

@@ -16,7 +16,7 @@ from meshnet.aio.json_codec import load_message, read_message
 from meshnet.cli.policy_cuts import describe_cuts
 from meshnet.features.endpoints import Entry
 from meshnet.features.endpoints.table import EndpointTable
-from meshnet.features.policy import open_connections, responder
+from meshnet.features.policy import responder
 from meshnet.features.policy.native import cuts, rpc
 from meshnet.values import Value
 from support.kubernetes_hosts import wait_until
@@ -44,7 +44,7 @@ def with_site(tmp_path, monkeypatch):
             site.open = rows
             await test(site)
 
-    monkeypatch.setattr(open_connections, "list_connections", list_connections)
+    monkeypatch.setattr(responder, "list_connections", list_connections)
     return lambda test: asyncio.run(main(test))
 
 
@@ -150,7 +150,7 @@ def test_hosts_that_cannot_be_checked_are_named_and_block_nothing(with_site, mon
         site.open["h1"] = [("no address", *POOL[1:])]
         assert len((await site.policies.apply(DB, dry_run=True))["unchecked_hosts"]) == 3
         monkeypatch.setattr(cuts, "_TIMEOUT_S", 0.05)
-        monkeypatch.setattr(open_connections, "list_connections", lambda _: asyncio.sleep(60))
+        monkeypatch.setattr(responder, "list_connections", lambda _: asyncio.sleep(60))
         assert (await site.policies.apply(DB))["unchecked_hosts"][0]["state"] == "pending"
 
     with_site(test)

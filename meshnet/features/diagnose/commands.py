@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import click
 
 from meshnet.cli.completion import complete_ends
@@ -14,9 +12,7 @@ from meshnet.client import Client
 from meshnet.errors import ApiError
 from meshnet.features.diagnose import MAX_TIMEOUT_S
 from meshnet.wire.cursor import sanitise
-
-if TYPE_CHECKING:
-    from meshnet.features.diagnose.model import DiagnosisReport
+lazy from meshnet.features.diagnose.model import NOT_REACHED, DiagnosisReport
 
 # A node waits 10 s for the whole response to a proxied request.
 _MAX_PROXIED_TIMEOUT_S = 8
@@ -83,8 +79,6 @@ def diagnose(
 
 def _print_checks(report: DiagnosisReport) -> None:
     """Print a line for each check, and one line for all that an earlier check has prevented."""
-    from meshnet.features.diagnose.model import NOT_REACHED
-
     prevented = [row["check"] for row in report["checks"] if row["detail"] == NOT_REACHED.detail]
     for row in report["checks"]:
         if row["check"] not in prevented:

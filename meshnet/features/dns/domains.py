@@ -15,6 +15,7 @@ from meshnet.errors import MeshError
 from meshnet.features.dns import MAX_SERVERS, PORT, BindAddress, parse_forwarded_domain
 from meshnet.ids import DOMAIN_KEY_PREFIX, SERVICE_CHANNELS, split_host_port
 from meshnet.signals import Signal
+lazy from meshnet.aio.service_records import ServiceRecords
 
 # systemd-resolved accepts 256 domains for a link, of which the mesh's own is one.
 MAX_DOMAINS = 255
@@ -47,8 +48,6 @@ class DomainTable:
             self.is_loaded.set()
         with contextlib.suppress(MeshError):  # The services report an unreadable channel.
             await wait_first(*(mesh.wait_for_channel(*each) for each in SERVICE_CHANNELS))
-            from meshnet.aio.service_records import ServiceRecords
-
             async with ServiceRecords(mesh, self.update):
                 self.is_loaded.set()
                 await asyncio.Event().wait()

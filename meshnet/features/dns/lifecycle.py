@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator
-from typing import TYPE_CHECKING
 
 from meshnet.errors import MeshError
 from meshnet.feature import Lazy, Node, Parts, bind_routes
@@ -21,9 +20,8 @@ from meshnet.features.dns import (
 from meshnet.features.dns.socket_store import release_inherited_sockets
 from meshnet.features.firewall import provide_dns_usage
 from meshnet.features.ipam import OBSERVED_PREFIX, STATIC, service_of
-
-if TYPE_CHECKING:
-    from meshnet.features.ipam import Addresses
+lazy from meshnet.features.dns.sources import NameChannels
+lazy from meshnet.features.ipam import Addresses
 
 _ROUTES = {
     ("GET", "/v1/dns"): Lazy("meshnet.features.dns.api:list_names"),
@@ -119,8 +117,6 @@ async def _work(node: Node) -> None:
 async def _has_added_names(node: Node) -> bool:
     if not node.mesh.has_channel(*ADDED_NAMES):
         return False
-    from meshnet.features.dns.sources import NameChannels
-
     async with NameChannels(node.mesh) as channels:
         return bool(channels.list_local_names())
 

@@ -21,6 +21,8 @@ from meshnet.feature import Feature, LazyList, Node, Parts
 from meshnet.http.messages import CONFLICT, Refused, Request
 from meshnet.settings.parsing import AUTO
 from meshnet.settings.setting import Setting, Settings
+lazy from meshnet.features.docker.lifecycle import run_feature
+lazy from meshnet.settings.core import ADDRESS, BRIDGE
 
 DRIVER = "meshnet"
 NETWORK_ROUTE = "/v1/docker/network"
@@ -31,8 +33,6 @@ DOCKER = Setting(
 
 
 def _validate_settings(settings: Settings) -> None:
-    from meshnet.settings.core import ADDRESS, BRIDGE
-
     if settings[DOCKER] and not (settings[BRIDGE] or AUTO in settings[ADDRESS]):
         raise ConfigError("--docker requires a bridge: add --address auto or --bridge meshbr0")
 
@@ -47,8 +47,6 @@ async def _run(node: Node) -> AsyncIterator[Parts]:
     if not node.settings[DOCKER]:
         yield Parts(routes={("POST", NETWORK_ROUTE): _reject_request})
         return
-    from meshnet.features.docker.lifecycle import run_feature
-
     async with run_feature(node) as parts:
         yield parts
 

@@ -18,6 +18,7 @@ from meshnet.containers.address_spec import MULTICAST_OPTION, parse_multicast_op
 from meshnet.errors import ConfigError
 from meshnet.features.docker import DRIVER, NETWORK_ROUTE
 from meshnet.linux.resolv_conf import RESOLV_CONF, read_resolver, split_line
+lazy from meshnet.containers.targets import run_runtime_cli
 
 
 @click.group(cls=CommandGroup)
@@ -151,8 +152,6 @@ def _list_networks() -> dict[str, Any]:
 
 
 def _run_docker(*args: str) -> str:
-    from meshnet.containers.targets import run_runtime_cli
-
     try:
         return run_runtime_cli("docker", *args)
     except ConfigError as error:

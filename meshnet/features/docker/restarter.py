@@ -13,7 +13,7 @@ import itertools
 import logging
 import re
 from collections.abc import Collection, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
 
 from meshnet._util.backoff import compute_backoff_s
 from meshnet.containers.docker_client import API_ERRORS, format_filters
@@ -21,9 +21,7 @@ from meshnet.features.docker import DRIVER
 from meshnet.features.docker.networks import create_docker_api
 from meshnet.features.docker.standby import UNAVAILABLE, is_dockerd_running
 from meshnet.troubles import Trouble
-
-if TYPE_CHECKING:
-    from meshnet.aio.troubles import Troubles
+lazy from meshnet.aio.troubles import Troubles
 
 # The last pattern is the result of Docker's retry of an interrupted request, which has no body.
 _DRIVER_ERROR = re.compile(

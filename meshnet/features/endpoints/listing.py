@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 from ipaddress import ip_address
-from typing import TYPE_CHECKING, Literal, NotRequired, TypedDict
+from typing import Literal, NotRequired, TypedDict
 
 from meshnet.aio.mesh import Mesh
 from meshnet.aio.tasks import iter_cooperatively
 from meshnet.features.endpoints import PROGRAM_ID, Entry, Membership, ServiceSummary, get_catalog
 from meshnet.ids import PeerName
 from meshnet.report import PeerReport
-
-if TYPE_CHECKING:
-    from meshnet.features.endpoints.endpoints import Endpoints
+lazy from meshnet.features.endpoints.endpoints import Endpoints
 
 
 class MembershipReport(TypedDict):

@@ -14,6 +14,10 @@ from meshnet.feature import Feature, Node, Parts
 from meshnet.features.workers import WORKERS
 from meshnet.ids import split_host_port
 from meshnet.settings.setting import Setting, Settings
+lazy from meshnet.aio.config import DEFAULT_PORT
+lazy from meshnet.features.fastpath.backends import open_fast_path
+lazy from meshnet.settings.core import LISTEN, NO_TAP, TRUSTED_SUBNETS
+lazy from meshnet.wire.fast_path import MIN_PORT
 
 FASTPATH = Setting(
     "fastpath",
@@ -56,8 +60,6 @@ def needs_bridge(settings: Settings) -> bool:
 
 
 def _check(settings: Settings) -> None:
-    from meshnet.settings.core import LISTEN, NO_TAP, TRUSTED_SUBNETS
-
     if settings[TUNNEL_SHORTCUT]:
         if not settings[TRUSTED_SUBNETS]:
             raise ConfigError("--tunnel-shortcut never encrypts; set --trusted-subnets, or omit it")
@@ -72,9 +74,6 @@ def _check(settings: Settings) -> None:
     port = settings[FASTPATH_PORT]
     if port is None:
         return
-    from meshnet.aio.config import DEFAULT_PORT
-    from meshnet.wire.fast_path import MIN_PORT
-
     if not MIN_PORT <= port < 65536:
         raise ConfigError(f"invalid --fastpath-port {port}: expected {MIN_PORT} to 65535")
     own_port = split_host_port(settings[LISTEN], DEFAULT_PORT)[1]
@@ -90,8 +89,6 @@ async def _run(node: Node) -> AsyncIterator[Parts]:
     async def ensure_open() -> None:
         """Open the kernel fast path if none is active; newly trusted subnets may allow one."""
         if node.mesh.no_fast_path:
-            from meshnet.features.fastpath.backends import open_fast_path
-
             await open_fast_path(node)
 
     await ensure_open()

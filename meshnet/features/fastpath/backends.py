@@ -14,6 +14,8 @@ from meshnet.linux import kernel
 from meshnet.linux.fastpath.ipsec import Ipsec, lacks_aes_instructions
 from meshnet.linux.kernel import has_openvswitch
 from meshnet.ports import FastPath
+lazy from meshnet import vxlan
+lazy from meshnet.fastpath import OPT_OUT_ADVICE
 
 _log = logging.getLogger("meshnet")
 
@@ -29,8 +31,6 @@ async def open_fast_path(node: Node) -> None:
     if mesh.interface in ("", mesh.port.name):
         mesh.no_fast_path = "the TAP device is not on a bridge (--bridge)"
         return
-    from meshnet.fastpath import OPT_OUT_ADVICE
-
     path = await _open_driver(mesh, select_driver(settings), compute_port(node))
     missing = _list_missing_features(path, mesh.no_fast_path)
     mesh.troubles.tell("fastpath.kernel", [each.build_trouble(OPT_OUT_ADVICE) for each in missing])
@@ -47,8 +47,6 @@ def _list_missing_features(path: FastPath | None, reason: str) -> list[kernel.Ke
 async def _open_driver(mesh: Mesh, driver: str, port: int) -> FastPath | None:
     """Open the driver that ``--fastpath`` names. Return None if ``auto`` finds none that works."""
     if driver == "vxlan":
-        from meshnet import vxlan
-
         return await vxlan.open_fast_path(mesh, port=port)
     if driver != "auto":
         return await ovs.open_fast_path(mesh, port=port, driver="ovs" if driver == "ovs" else "odp")

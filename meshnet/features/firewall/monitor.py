@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
-from typing import TYPE_CHECKING, NoReturn
+from typing import NoReturn
 
 from meshnet.aio import clock
 from meshnet.feature import Node
@@ -15,10 +15,8 @@ from meshnet.linux.firewall.interfaces import Interfaces
 from meshnet.linux.firewall.isolation_rules import Policy
 from meshnet.linux.firewall.tables import Ruleset
 from meshnet.troubles import Trouble
-
-if TYPE_CHECKING:
-    from meshnet.features.firewall.drop_detector import DropDetector
-    from meshnet.http.messages import Request
+lazy from meshnet.features.firewall.drop_detector import DropDetector
+lazy from meshnet.http.messages import Request
 
 _FEATURE = "firewall"
 _SOURCE = "firewall.monitor"
@@ -73,8 +71,6 @@ class FirewallMonitor:
         if not has_foreign_rules():
             self._detector = None
             return Ruleset()
-        from meshnet.features.firewall.drop_detector import DropDetector
-
         self._detector = self._detector or DropDetector(self._node, self._service)
         # Writing the counters is a change too, so the service calls this again afterwards.
         before, self._revision = self._revision, self._service.read_revision()

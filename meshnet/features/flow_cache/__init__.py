@@ -10,15 +10,14 @@ import asyncio
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from operator import itemgetter
-from typing import TYPE_CHECKING
+lazy from concurrent.futures import ThreadPoolExecutor
 
 from meshnet.errors import ConfigError, FastPathError
 from meshnet.feature import Feature, Metric, Node, Parts
 from meshnet.features.fastpath import TUNNEL_SHORTCUT
 from meshnet.settings.setting import Setting, Settings
-
-if TYPE_CHECKING:
-    from meshnet.linux.flow_cache.cache import FlowCache
+lazy from meshnet.linux.flow_cache.cache import FlowCache, describe_error
+lazy from meshnet.settings.core import NO_TAP
 
 FLOW_CACHE = Setting(
     "flow-cache",
@@ -57,8 +56,6 @@ def iter_cached_traffic(node: Node) -> Iterator[tuple[bytes, int]]:
 
 
 def _check(settings: Settings) -> None:
-    from meshnet.settings.core import NO_TAP
-
     if settings[FLOW_CACHE] == "on" and settings[NO_TAP]:
         raise ConfigError("--flow-cache on needs a TAP device; omit --no-tap")
     if settings[FLOW_CACHE] == "off" and settings[TUNNEL_SHORTCUT]:
@@ -71,8 +68,6 @@ def _load(node: Node) -> FlowCache | str:
         return "disabled (--flow-cache)"
     if (tap := node.mesh.port) is None or node.mesh.interface in ("", tap.name):
         return "the node has no bridge (--bridge)"
-    from meshnet.linux.flow_cache.cache import FlowCache, describe_error
-
     try:
         return FlowCache(tap.name, has_shortcut=node.settings[TUNNEL_SHORTCUT])
     except OSError as error:
@@ -91,8 +86,6 @@ async def _run(node: Node) -> AsyncIterator[Parts]:
         status.reason = cache
         yield Parts(report=status.report)
         return
-    from concurrent.futures import ThreadPoolExecutor
-
     # The thread runs as long as the node, so it must not occupy the default executor.
     executor, loop = ThreadPoolExecutor(1, "flow-cache"), asyncio.get_running_loop()
     running, status.cache = loop.run_in_executor(executor, cache.run), cache

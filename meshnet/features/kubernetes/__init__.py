@@ -17,28 +17,20 @@ from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
-from meshnet._util.exports import import_lazily
 from meshnet.errors import ConfigError
 from meshnet.feature import Feature, Lazy, LazyList, Metric, Node, Parts
 from meshnet.settings.pod import POD_DIR
 from meshnet.settings.setting import Setting, Settings
-
-if TYPE_CHECKING:
-    from meshnet.features.kubernetes.api.services import READY as READY
-    from meshnet.features.kubernetes.cluster import Cluster
-    from meshnet.features.kubernetes.policy.backends import fetch_backends as fetch_backends
-    from meshnet.features.kubernetes.service_watch import ServiceWatch as ServiceWatch
-else:
-    __getattr__ = import_lazily(
-        __name__,
-        {
-            ".api.services": ["READY"],
-            ".policy.backends": ["fetch_backends"],
-            ".service_watch": ["ServiceWatch"],
-        },
-    )
+lazy from meshnet.features.kubernetes.api.config import parse_namespace_name
+lazy from meshnet.features.kubernetes.api.messages import list_resources
+lazy from meshnet.features.kubernetes.api.services import READY as READY
+lazy from meshnet.features.kubernetes.cluster import Cluster, open_cluster
+lazy from meshnet.features.kubernetes.lifecycle import run_feature
+lazy from meshnet.features.kubernetes.policy.backends import fetch_backends as fetch_backends
+lazy from meshnet.features.kubernetes.service_watch import ServiceWatch as ServiceWatch
+lazy from meshnet.settings.core import OWNER, TOKENS
 
 SERVICE_ACCOUNT_DIR = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 NOT_LOCKABLE = "the Kubernetes add-on does not support a locked mesh"
@@ -47,8 +39,6 @@ _EXTRA_MODULES = ("httpcore2", "msgspec", "yaml")
 
 
 def _parse_namespace(text: str) -> tuple[str, ...]:
-    from meshnet.features.kubernetes.api.config import parse_namespace_name
-
     return (parse_namespace_name(text),)
 
 
@@ -112,9 +102,6 @@ _DEPENDENT_SETTINGS: tuple[Setting[Any], ...] = (
 @asynccontextmanager
 async def provide_cluster(node: Node) -> AsyncIterator[Cluster]:
     """Start the API helper process, and share the node's view of the cluster between features."""
-    from meshnet.features.kubernetes.api.messages import list_resources
-    from meshnet.features.kubernetes.cluster import open_cluster
-
     settings = node.settings
     resources = list_resources(has_network_policy=not settings[NO_NETWORK_POLICY])
     async with open_cluster(
@@ -126,8 +113,6 @@ async def provide_cluster(node: Node) -> AsyncIterator[Cluster]:
 @asynccontextmanager
 async def provide_service_watch(node: Node) -> AsyncIterator[ServiceWatch]:
     """Share the watch of the cluster's Services between features."""
-    from meshnet.features.kubernetes.service_watch import ServiceWatch
-
     cluster = await node.shared(provide_cluster).start()
     watch = ServiceWatch(cluster)
     node.mesh.troubles.follow("kubernetes.services", watch.iter_troubles)
@@ -136,8 +121,6 @@ async def provide_service_watch(node: Node) -> AsyncIterator[ServiceWatch]:
 
 
 def _check_settings(settings: Settings) -> None:
-    from meshnet.settings.core import OWNER, TOKENS
-
     if not settings[NODE_NAME]:
         for each in _DEPENDENT_SETTINGS:
             if settings[each] != each.default:
@@ -154,8 +137,6 @@ def _check_settings(settings: Settings) -> None:
 def _run(node: Node) -> AbstractAsyncContextManager[Parts]:
     if not node.settings[NODE_NAME]:
         return nullcontext(Parts())
-    from meshnet.features.kubernetes.lifecycle import run_feature
-
     return run_feature(node)
 
 

@@ -12,14 +12,16 @@ from meshnet.cli.help_text import DocumentedCommand
 from meshnet.errors import ConfigError
 from meshnet.features.cni import BIN_DIR, CONF_DIR
 from meshnet.features.kubernetes import manifest as manifests
+lazy from meshnet.features.kubernetes.manifest_options import (
+    convert_node_options,
+    list_node_settings,
+)
 
 
 class _ManifestCommand(DocumentedCommand):
     """A command whose help also lists the node options that it accepts."""
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        from meshnet.features.kubernetes.manifest_options import list_node_settings
-
         super().format_epilog(ctx, formatter)
         with formatter.section("Node options"):
             formatter.write_dl(list_node_settings())
@@ -94,8 +96,6 @@ def manifest(
     Manual:
       docs/guides/kubernetes.md#manifest-options
     """
-    from meshnet.features.kubernetes.manifest_options import convert_node_options
-
     if cleanup and arguments:
         raise click.UsageError("--cleanup takes no node options")
     if namespace is None:

@@ -10,7 +10,6 @@ from __future__ import annotations
 import json
 import re
 from pathlib import PurePosixPath
-from typing import TYPE_CHECKING
 
 from attrs import frozen
 
@@ -27,9 +26,7 @@ from meshnet.features.kubernetes.pod_layout import (
 )
 from meshnet.linux.containers.pseudo_files import HOST_CGROUP_DIR, HOST_PROC_DIR
 from meshnet.version import __version__
-
-if TYPE_CHECKING:
-    from meshnet.features.kubernetes.manifest_options import ContainerSettings
+lazy from meshnet.features.kubernetes.manifest_options import ContainerSettings
 
 DEFAULT_IMAGE = f"localhost/meshnet:{__version__}"
 NAMESPACE = "meshnet"

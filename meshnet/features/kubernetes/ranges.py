@@ -7,6 +7,8 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator,
 from functools import partial
 from ipaddress import IPv6Network, ip_network
 
+lazy import yaml
+
 from meshnet.errors import ConfigError
 from meshnet.features.ipam import DEFAULT_RANGES, can_pair
 from meshnet.features.kubernetes.api.records import parse_node
@@ -55,8 +57,6 @@ class ClusterRanges(Value):
 
 def parse_ranges(document: str, field: ConfigField) -> Networks:
     """Return the comma-separated ranges at ``field`` in a YAML document. Raises ConfigError."""
-    import yaml
-
     try:
         # The base loader constructs only strings, lists and mappings.
         value = yaml.load(document, yaml.BaseLoader)

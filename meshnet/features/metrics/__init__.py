@@ -14,6 +14,7 @@ from meshnet.feature import Feature, Node, Parts
 from meshnet.features import status
 from meshnet.settings.parsing import parse_listen_address
 from meshnet.settings.setting import Setting
+lazy from meshnet.features.metrics.exposition import build_metrics_routes
 
 ADDRESS: Setting[tuple[str, int] | None] = Setting(
     "metrics",
@@ -34,8 +35,6 @@ async def _run(node: Node) -> AsyncIterator[Parts]:
     if address is None:
         yield Parts()
         return
-    from meshnet.features.metrics.exposition import build_metrics_routes
-
     routes = build_metrics_routes(node.report, node.features, lambda: node.is_ready)
     # A monitor on another host can thus check the health without access to the sensitive report.
     if address != node.settings[status.ADDRESS]:

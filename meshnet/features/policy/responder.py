@@ -9,7 +9,7 @@ import re
 import time
 from collections.abc import Collection, Mapping
 from ipaddress import ip_address
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 from meshnet.aio.json_codec import load_message, pack_message, read_message
 from meshnet.aio.record_store import RecordStore
@@ -25,11 +25,10 @@ from meshnet.features.policy.native import rpc
 from meshnet.features.policy.native.reports import Action
 from meshnet.ids import POLICIES, Address, PeerName
 from meshnet.values import Value
-
-if TYPE_CHECKING:
-    from meshnet.aio.mesh import Mesh
-    from meshnet.features.ipam import Addresses
-    from meshnet.features.policy.messages import Refusal, Status
+lazy from meshnet.aio.mesh import Mesh
+lazy from meshnet.features.ipam import Addresses
+lazy from meshnet.features.policy.messages import Refusal, Status
+lazy from meshnet.features.policy.open_connections import list_connections
 
 # Gossip usually delivers an update within this time. The client then asks again.
 _DIGEST_WAIT_S = 1.0
@@ -79,8 +78,6 @@ async def respond(
             response = await _confirm(mesh, service, read_message(rpc.ConfirmRequest, fields))
         case "connections":
             await preload_module("meshnet.features.policy.open_connections")
-            from meshnet.features.policy.open_connections import list_connections
-
             response = await list_connections(mesh)
         case "judge":
             response = await _judge(service, read_message(rpc.JudgeRequest, fields))

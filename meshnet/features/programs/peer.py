@@ -57,6 +57,7 @@ from meshnet.linux.device_stack import DeviceStack
 from meshnet.linux.fastpath.underlay_mtu import elect_mtu
 from meshnet.ports import Offload
 from meshnet.tap.device import Tap
+lazy from meshnet.features.routes import RouteClient, Routes
 
 # As long as `Mesh.wait_connected` and `Addresses.allocate` wait.
 _SYNC_TIMEOUT_S = 10.0
@@ -189,8 +190,6 @@ class PeerProcess:
         self, mesh: Mesh, addresses: Addresses, own: list[Interface]
     ) -> Awaitable[None]:
         """Install the accepted subnet routes, and return the work that maintains them."""
-        from meshnet.features.routes import RouteClient, Routes
-
         routes = await self._stack.enter_async_context(Routes(mesh))
         on_host = self._stack.enter_context(ThreadPoolExecutor(1))
         client = RouteClient(mesh, routes, {}, on_host, has_underlay=self._has_egress)

@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Iterator, Sequence
 from ipaddress import ip_address, ip_network
 from itertools import combinations
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from meshnet.aio.tasks import iter_cooperatively
 from meshnet.errors import ConfigError
@@ -16,9 +16,7 @@ from meshnet.features.services.listing import describe_service
 from meshnet.features.services.model import Definition, ServiceId
 from meshnet.ids import Address, Network
 from meshnet.values import Value
-
-if TYPE_CHECKING:
-    from meshnet.features.services.library import Services
+lazy from meshnet.features.services.library import Services
 
 _REFUSALS = ValueError, ConfigError, AddressInUse, TimeoutError
 

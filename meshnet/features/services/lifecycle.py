@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Sequence
 from functools import partial
-from typing import TYPE_CHECKING
 
 from meshnet.aio.tasks import preload_module, wait_first
 from meshnet.errors import MeshError
@@ -18,9 +17,10 @@ from meshnet.features.services import TOPIC, provide_balancer, provide_services,
 from meshnet.features.services.balancer import has_tables
 from meshnet.ids import SERVICES
 from meshnet.linux.firewall.tables import Ruleset
-
-if TYPE_CHECKING:
-    from meshnet.features.endpoints import Entry
+lazy from meshnet.containers.labels import DECLARATION_PREFIX
+lazy from meshnet.features.endpoints import Entry, get_catalog
+lazy from meshnet.features.services.health import build_report, iter_troubles
+lazy from meshnet.features.services.names import CatalogReader
 
 _ROUTES = {
     ("GET", "/v1/services"): Lazy("meshnet.features.services.api:list_services"),
@@ -54,8 +54,6 @@ async def run_feature(node: Node) -> AsyncIterator[Parts]:
     def report() -> object:
         if services.running is None:
             return {}
-        from meshnet.features.services.health import build_report
-
         return build_report(services.running, balancer.running)
 
     hooks = (await node.shared(provide_attach_hooks).start()).declaration_hooks
@@ -85,8 +83,6 @@ async def _work(node: Node) -> None:
     waits = node.mesh.wait_for_channel(*SERVICES), _wait_for_declaration(node), shared.started()
     await wait_first(*waits)
     await preload_module("meshnet.features.services.health")
-    from meshnet.features.services.health import iter_troubles
-
     services, balancer = await shared.start(), await node.shared(provide_balancer).start()
     node.mesh.troubles.follow("services", partial(iter_troubles, services, balancer))
     await balancer.run()
@@ -95,9 +91,6 @@ async def _work(node: Node) -> None:
 async def _serve_names(node: Node) -> None:
     """Have the DNS of a node without IPAM, which cannot balance, answer with the backends."""
     await node.mesh.wait_for_channel(*SERVICES)
-    from meshnet.features.endpoints import get_catalog
-    from meshnet.features.services.names import CatalogReader
-
     get_catalog(node.mesh).set_balancing(False)
     async with CatalogReader(node.mesh):
         await asyncio.Event().wait()
@@ -106,8 +99,6 @@ async def _serve_names(node: Node) -> None:
 async def _wait_for_declaration(node: Node) -> None:
     """Wait until a local container has a label that declares a service."""
     endpoints = await node.shared(endpoints_of).started()
-    from meshnet.containers.labels import DECLARATION_PREFIX
-
     changed: asyncio.Queue[str] = asyncio.Queue()
     for id_ in endpoints.ids():
         changed.put_nowait(id_)

@@ -12,16 +12,15 @@ from contextlib import asynccontextmanager
 from http import HTTPStatus
 from ipaddress import ip_address
 from socket import gethostname
-from typing import TYPE_CHECKING
 
 from meshnet.feature import Feature, Node, Parts
 from meshnet.http.messages import Answer, Request, Routes
 from meshnet.ids import split_host_port
 from meshnet.settings.parsing import parse_listen_address
 from meshnet.settings.setting import Setting
-
-if TYPE_CHECKING:
-    from meshnet.aio.mesh import Mesh
+lazy from meshnet.aio.mesh import Mesh
+lazy from meshnet.features.status.pages import build_status_routes
+lazy from meshnet.http.host_header import check_host_header
 
 ADDRESS: Setting[tuple[str, int] | None] = Setting(
     "status-addr",
@@ -53,9 +52,6 @@ async def _run(node: Node) -> AsyncIterator[Parts]:
     if address is None:
         yield Parts()
         return
-    from meshnet.features.status.pages import build_status_routes
-    from meshnet.http.host_header import check_host_header
-
     names, is_loopback = {address[0].lower(), gethostname().lower()}, True
 
     def check_host(request: Request) -> None:

@@ -16,28 +16,19 @@ builds the `model` for the `page`. The command in `flows` builds the same model.
 from __future__ import annotations
 
 from contextlib import AbstractAsyncContextManager, nullcontext
-from typing import TYPE_CHECKING
 
-from meshnet._util.exports import import_lazily
 from meshnet.errors import ConfigError
 from meshnet.feature import Feature, Lazy, LazyList, Metric, Node
 from meshnet.settings.parsing import parse_listen_address
 from meshnet.settings.setting import Setting, Settings
 from meshnet.values import Value
 from meshnet.wire.cursor import is_clean
-
-if TYPE_CHECKING:
-    from meshnet.features.view.failure_log import FailureLog
-    from meshnet.features.view.usage.listeners import ListenerError as ListenerError
-    from meshnet.features.view.usage.listeners import (
-        read_container_listeners as read_container_listeners,
-    )
-    from meshnet.features.view.usage.listeners import read_listeners as read_listeners
-else:
-    __getattr__ = import_lazily(
-        __name__,
-        {".usage.listeners": ["ListenerError", "read_container_listeners", "read_listeners"]},
-    )
+lazy from meshnet.features.view.failure_log import FailureLog
+lazy from meshnet.features.view.usage.listeners import ListenerError as ListenerError
+lazy from meshnet.features.view.usage.listeners import (
+    read_container_listeners as read_container_listeners,
+)
+lazy from meshnet.features.view.usage.listeners import read_listeners as read_listeners
 
 MAX_LABELS = 32
 MAX_LABEL_CHARACTERS = 255
@@ -88,8 +79,6 @@ def _check_settings(settings: Settings) -> None:
 
 def provide_failure_log(_node: Node) -> AbstractAsyncContextManager[FailureLog]:
     """Create the log of this host's failed connections, for `Node.shared`."""
-    from meshnet.features.view.failure_log import FailureLog
-
     return nullcontext(FailureLog())
 
 

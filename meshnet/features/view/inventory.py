@@ -11,7 +11,6 @@ import shlex
 from collections.abc import AsyncIterator
 from itertools import islice
 from operator import attrgetter
-from typing import TYPE_CHECKING
 
 from meshnet.aio import clock
 from meshnet.aio.config import DEFAULT_PORT
@@ -25,11 +24,9 @@ from meshnet.features.view.record import Change, FactStore
 from meshnet.ids import PeerName
 from meshnet.settings.core import KEY_FILE, PASSWORD, PASSWORD_FILE
 from meshnet.settings.core import NETWORK as NETWORK_SETTING
-
-if TYPE_CHECKING:
-    from meshnet.features.endpoints import EndpointTable
-    from meshnet.features.view.kubernetes_services import KubernetesServiceTracker
-    from meshnet.features.view.services import ServiceTracker
+lazy from meshnet.features.endpoints import EndpointTable, decode_slot
+lazy from meshnet.features.view.kubernetes_services import KubernetesServiceTracker
+lazy from meshnet.features.view.services import ServiceTracker
 
 # Grace period for a newly discovered host to become reachable before it is listed as down.
 _DISCOVERY_GRACE_S = 4.0
@@ -89,8 +86,6 @@ class Inventory:
         if not self._node.settings[NODE_NAME]:
             yield
             return
-        from meshnet.features.view.kubernetes_services import KubernetesServiceTracker
-
         watch = await self._node.shared(provide_service_watch).start()
         self._kubernetes = self._kubernetes or KubernetesServiceTracker(watch, self._facts)
         async with self._kubernetes.track():
@@ -124,8 +119,6 @@ class Inventory:
         if not catalog.has_follower or catalog.is_loading:
             return
         if self._services is None:
-            from meshnet.features.view.services import ServiceTracker
-
             self._services = ServiceTracker(catalog, self._facts)
         await self._services.refresh()
 
@@ -213,8 +206,6 @@ def _build_endpoint_key(peer: str, slot: bytes) -> str:
 def _decode_endpoint(peer: str, slot: bytes | None) -> EndpointFact | None:
     if slot is None:
         return None
-    from meshnet.features.endpoints import decode_slot
-
     if (entry := decode_slot(slot)) is None:
         return None
     addresses, labels = tuple(map(str, entry.addresses)), dict(entry.labels)

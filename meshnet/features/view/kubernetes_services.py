@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import AsyncIterator
-from typing import TYPE_CHECKING
 
 from meshnet.aio import clock
 from meshnet.aio.tasks import iter_cooperatively
 from meshnet.features.view.facts import Backend, ServiceFact, ServicePort
 from meshnet.features.view.record import FactStore
-
-if TYPE_CHECKING:
-    from meshnet.features.kubernetes import ServiceWatch
+lazy from meshnet.features.kubernetes import ServiceWatch
 
 # The view opens without the Services if the API server takes longer. They follow as changes.
 _LIST_TIMEOUT_S = 2.0

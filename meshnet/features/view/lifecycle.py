@@ -11,7 +11,6 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable
 from functools import partial
-from typing import TYPE_CHECKING
 
 from meshnet.aio import clock
 from meshnet.feature import Lazy, Node, Parts
@@ -26,16 +25,17 @@ from meshnet.features.view.flow_meter import OUTSIDE
 from meshnet.features.view.recorder import Recorder, probe_links
 from meshnet.features.view.usage.monitor import monitor_usage
 from meshnet.signals import Signal
-
-if TYPE_CHECKING:
-    from meshnet.http.messages import Request
+lazy from meshnet.features.policy import Denial
+lazy from meshnet.features.view.collector import Collector
+lazy from meshnet.features.view.failures.rejections import follow_rejections
+lazy from meshnet.features.view.service import ViewService
+lazy from meshnet.features.view.translations import follow_translations
+lazy from meshnet.http.messages import Request, Stream
+lazy from meshnet.http.streams import EVENT_STREAM
 
 TOPIC = "meshnet.view"
 """The RPC topic on which nodes subscribe to each other's records."""
 _HANDLE_RPC = Lazy("meshnet.features.view.collector:handle_subscription")
-
-if TYPE_CHECKING:
-    from meshnet.features.policy import Denial
 
 
 async def follow_failures(node: Node, log: FailureLog) -> None:
@@ -83,10 +83,6 @@ async def run_feature(node: Node) -> AsyncIterator[Parts]:
     recorder = Recorder(node, await node.shared(provide_failure_log).start())
 
     async def stream_records(_request: Request) -> object:
-        from meshnet.features.view.collector import Collector
-        from meshnet.http.messages import Stream
-        from meshnet.http.streams import EVENT_STREAM
-
         return Stream(Collector(node.mesh, recorder, TOPIC).events(), EVENT_STREAM)
 
     async def get_view_info(request: Request) -> object:
@@ -115,8 +111,6 @@ async def run_feature(node: Node) -> AsyncIterator[Parts]:
             tasks.create_task(_follow_vips(node, recorder))
             tasks.create_task(monitor_usage(node, recorder.record, recorder.watched))
             if (address := node.settings[VIEW]) is not None:
-                from meshnet.features.view.service import ViewService
-
                 tasks.create_task(ViewService(node, recorder, address).run())
 
     async with node.mesh.answer(TOPIC, partial(_HANDLE_RPC, recorder)):
@@ -129,9 +123,6 @@ async def _follow_vips(node: Node, recorder: Recorder) -> None:
     """Record the translations and rejections of VIPs, once the mesh or its cluster has any."""
     if not node.settings[NODE_NAME]:
         await node.shared(provide_balancer).started()
-    from meshnet.features.view.failures.rejections import follow_rejections
-    from meshnet.features.view.translations import follow_translations
-
     record, is_watched = recorder.record, recorder.watched.is_set
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(follow_rejections(node, record.failures, is_watched))

@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING
 
 import attrs
 
 from meshnet.features.view.facts import LinkFact
 from meshnet.ids import PeerName
-
-if TYPE_CHECKING:
-    from meshnet.report import ConnectionReport, Explanation
+lazy from meshnet.report import ConnectionReport, Explanation
 
 DIRECT_PATHS = ("direct", "fastpath")
 # The page highlights a connection above this loss (docs/guides/live-view.md).

@@ -13,6 +13,7 @@ from meshnet.aio import clock
 from meshnet.feature import Node
 from meshnet.features.endpoints import endpoints_of
 from meshnet.features.view.series import STEP_S
+lazy from meshnet.linux.firewall.conntrack import Direction, find_entry
 
 # A look-up takes 0.1 ms on the event loop. Further connections count as the host's own.
 _MAX_LOOKUPS_PER_STEP = 500
@@ -32,8 +33,6 @@ class MasqueradeResolver:
 
         ``reply`` has the server's address and port, and then the host's or the client's own.
         """
-        from meshnet.linux.firewall.conntrack import Direction, find_entry
-
         if clock.now() >= self._expires_at:
             self._clients, self._containers = {}, self._map_containers()
             self._expires_at = clock.now() + STEP_S

@@ -9,7 +9,6 @@ import asyncio
 import contextlib
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING
 
 from meshnet.aio import clock
 from meshnet.aio.tasks import Tasks
@@ -31,10 +30,9 @@ from meshnet.linux.firewall.tables import SAMPLES, build_table_id
 from meshnet.linux.links import Link, find_link
 from meshnet.linux.monitor import Changes
 from meshnet.linux.watcher import ChangeWatcher, poll
-
-if TYPE_CHECKING:
-    from meshnet.features.view.sample_reader import SampleReader
-    from meshnet.features.view.sample_sources import RuleSource, Source
+lazy from meshnet.features.view.failures.attempts import AttemptReporter
+lazy from meshnet.features.view.sample_reader import SampleReader
+lazy from meshnet.features.view.sample_sources import RuleSource, SocketSource, Source
 
 _DeviceState = tuple[Link | None, tuple[Address, ...], frozenset[Network]]
 # Metering this many flows blocks frame forwarding for 1 ms at most.
@@ -150,9 +148,6 @@ class Sampler:
             self._index = device.index
             await asyncio.to_thread(_remove_stale_rules, device)
             return
-        from meshnet.features.view.failures.attempts import AttemptReporter
-        from meshnet.features.view.sample_reader import SampleReader
-
         try:
             source = await self._open_source(device)
         except OSError as error:
@@ -172,8 +167,6 @@ class Sampler:
 
     async def _open_source(self, device: Link) -> Source:
         """Sample a bridge by nftables rules if the host supports them. Raises OSError."""
-        from meshnet.features.view.sample_sources import RuleSource, SocketSource
-
         if device.kind == "bridge" and self._mesh.port is not None:
             arguments = device, self._mesh.port.name, lambda: self._node.is_replaced
             opening = asyncio.create_task(asyncio.to_thread(RuleSource, *arguments))

@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection, Container, Iterable, Iterator
 from ipaddress import ip_address
 from itertools import chain
 from socket import IPPROTO_TCP
-from typing import TYPE_CHECKING, NoReturn
+from typing import NoReturn
 
 from meshnet.aio import clock
 from meshnet.aio.tasks import iter_cooperatively, wait_readable
@@ -27,9 +27,7 @@ from meshnet.features.view.record import MAX_FLOWS, Record
 from meshnet.features.view.series import STEP_S, compute_step
 from meshnet.linux import kernel
 from meshnet.troubles import Trouble
-
-if TYPE_CHECKING:
-    from meshnet.linux.firewall.conntrack import Translation
+lazy from meshnet.linux.firewall.conntrack import RefusalMonitor, Translation, list_translations
 
 _PROTOCOLS = {6: "tcp", 17: "udp"}
 _MAX_TRANSLATIONS = 16 * MAX_FLOWS
@@ -128,8 +126,6 @@ class _TranslationTracker:
                 self._put(min(candidates, key=lambda each: (each.vip, each.port)))
 
     async def _follow_refusals(self) -> None:
-        from meshnet.linux.firewall.conntrack import RefusalMonitor
-
         # The dump fails for the same reasons, and reports them.
         with contextlib.suppress(OSError), contextlib.closing(RefusalMonitor()) as monitor:
             while True:
@@ -191,8 +187,6 @@ def _dump(
     flows: Collection[str], vips: Container[bytes] | None
 ) -> tuple[dict[str, list[TranslationFact]], float]:
     """Return the possible facts by flow, and the CPU time of the look-up. Raises OSError."""
-    from meshnet.linux.firewall.conntrack import list_translations
-
     started_at = time.thread_time()
     translations = list_translations(_MAX_TRANSLATIONS)
     found = match_flows(

@@ -12,6 +12,8 @@ from contextlib import asynccontextmanager
 from meshnet.errors import ConfigError
 from meshnet.feature import Feature, Node, Parts
 from meshnet.settings.setting import Setting, Settings
+lazy from meshnet.features.workers.spawn import start_workers
+lazy from meshnet.settings.core import NO_TAP
 
 # Each worker has a lane to every peer, and more workers than cores bring no gain.
 MAX_WORKERS = 64
@@ -26,8 +28,6 @@ WORKERS = Setting(
 
 
 def _check(settings: Settings) -> None:
-    from meshnet.settings.core import NO_TAP
-
     count = settings[WORKERS]
     if not 1 <= count <= MAX_WORKERS:
         raise ConfigError(f"--workers {count}: expected 1 to {MAX_WORKERS}")
@@ -39,8 +39,6 @@ def _check(settings: Settings) -> None:
 async def _run(node: Node) -> AsyncIterator[Parts]:
     """Start the configured worker processes, which stop together with the mesh."""
     if (count := node.settings[WORKERS]) > 1:
-        from meshnet.features.workers.spawn import start_workers
-
         start_workers(node.mesh, count)
     yield Parts()
 

@@ -26,6 +26,7 @@ from meshnet.linux.flow_cache.programs import IngressProgram, Learner, Program
 from meshnet.linux.flow_cache.table import Entry, Request, Table
 from meshnet.linux.links import find_link_by_index
 from meshnet.linux.privileges import explain_denial
+lazy from meshnet.linux.flow_cache import shortcut
 
 # A new container causes a dozen notifications.
 _DEBOUNCE_S, _RETRY_S = 0.1, 1.0
@@ -274,8 +275,6 @@ def _load_programs(
 
     if not has_shortcut:
         return {Hook.INGRESS: load(IngressProgram), Hook.EGRESS: load(Learner)}, None, None
-    from meshnet.linux.flow_cache import shortcut
-
     port = {Hook.INGRESS: load(shortcut.Encapsulator), Hook.EGRESS: load(Learner)}
     tunnel = port | {Hook.INGRESS: load(shortcut.DecapsulationLearner) + port[Hook.INGRESS]}
     ingress, egress = load(shortcut.Decapsulator), load(shortcut.EncapsulationLearner)

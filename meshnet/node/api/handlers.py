@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING
 
 from meshnet.aio import clock
 from meshnet.aio.config import MAX_PEERS, parse_peer
@@ -18,10 +17,8 @@ from meshnet.ids import PeerName, join_host_port
 from meshnet.node.api.peer_lookup import find_hosts, reject_local_peer, reject_service, resolve_peer
 from meshnet.node.host_report import get_password_warnings
 from meshnet.values import Value
-
-if TYPE_CHECKING:
-    from meshnet.node.configured_targets import ConfiguredTargets
-    from meshnet.report import Pong, Reloaded, RemovedReport, Report, ResetReport
+lazy from meshnet.node.configured_targets import ConfiguredTargets
+lazy from meshnet.report import Pong, Reloaded, RemovedReport, Report, ResetReport
 
 _MAX_PING_TIMEOUT_S = 5.0
 # An overloaded peer publishes a lost link within 5 s (`MAX_URGENT_BACKOFF_S`, and one recheck).

@@ -8,6 +8,8 @@ from ipaddress import ip_address
 from meshnet.aio.mesh import Mesh
 from meshnet.http.messages import CONFLICT, NOT_FOUND, Refused
 from meshnet.ids import PeerName
+lazy from meshnet.features.dns import DEFAULT_DOMAIN
+lazy from meshnet.features.endpoints import format_service_name, get_catalog, match_services
 
 
 def resolve_peer(mesh: Mesh, query: str, *, gone: bool = False) -> PeerName:
@@ -57,9 +59,6 @@ def reject_local_peer(mesh: Mesh, query: str, remedy: str = "see `meshnet status
 
 def reject_service(mesh: Mesh, query: str) -> None:
     """Raise Refused if ``query`` is the name or VIP of a service, which has no peer of its own."""
-    from meshnet.features.dns import DEFAULT_DOMAIN
-    from meshnet.features.endpoints import format_service_name, get_catalog, match_services
-
     services = get_catalog(mesh).services
     if keys := match_services(services, query.removesuffix(f".{DEFAULT_DOMAIN}")):
         command = f"meshnet service show {format_service_name(services[keys[0]])}"

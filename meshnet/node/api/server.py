@@ -14,20 +14,19 @@ from collections import ChainMap
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import cached_property, partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from meshnet.aio.mesh import Mesh
 from meshnet.http.unix import bind_unix, read_credentials
 from meshnet.ids import PeerName
 from meshnet.node.host_report import build_node_report
-
-if TYPE_CHECKING:
-    from meshnet.aio.rpc import Question
-    from meshnet.http.messages import Routes
-    from meshnet.http.server import HttpServer
-    from meshnet.node.api.events import EventPublisher
-    from meshnet.node.configured_targets import ConfiguredTargets
-    from meshnet.report import Reloaded, Report, ResetReport
+lazy from meshnet.aio.rpc import Question
+lazy from meshnet.http.messages import Routes
+lazy from meshnet.http.server import HttpServer
+lazy from meshnet.node.api.events import EventPublisher
+lazy from meshnet.node.api.handlers import ApiHandlers
+lazy from meshnet.node.api.proxy import respond_or_proxy, serve_proxied_request
+lazy from meshnet.node.configured_targets import ConfiguredTargets
+lazy from meshnet.report import Reloaded, Report, ResetReport
 
 TOPIC = "meshnet.api"
 """The RPC topic for proxied API requests; see `meshnet.node.api.proxy`."""
@@ -78,9 +77,6 @@ class ApiServer:
 
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         if self._http is None:
-            from meshnet.http.server import HttpServer
-            from meshnet.node.api.proxy import respond_or_proxy
-
             admits = partial(_is_authorised, path=self._path)
             respond = partial(respond_or_proxy, self._mesh, self._send_to_peer)
             self._http = HttpServer(self._all_routes, admits=admits, respond=respond)
@@ -88,9 +84,6 @@ class ApiServer:
 
     @cached_property
     def _all_routes(self) -> Routes:
-        from meshnet.node.api.events import EventPublisher
-        from meshnet.node.api.handlers import ApiHandlers
-
         self._events = EventPublisher(self._mesh)
         subscribe = self._events.subscribe
         calls = ApiHandlers(
@@ -104,8 +97,6 @@ class ApiServer:
         return aiter(self._mesh.ask(peer, TOPIC, payload, timeout_s=_TIMEOUT_S))
 
     def _serve_peer(self, rpc: Question) -> AsyncIterator[bytes]:
-        from meshnet.node.api.proxy import serve_proxied_request
-
         return serve_proxied_request(self._mesh, self._all_routes, rpc)
 
     async def stop(self) -> None:

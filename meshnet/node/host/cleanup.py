@@ -15,6 +15,10 @@ from meshnet.node.host.bridge_name import select_bridge
 from meshnet.node.host.network_state import HostNetwork
 from meshnet.ovs.stale_tunnels import remove_tunnels
 from meshnet.settings.options import NodeConfig
+lazy from meshnet.linux.attachments import find_attachments
+lazy from meshnet.linux.firewall.host_firewall import list_own_kinds, remove_rules
+lazy from meshnet.linux.firewall.tables import INCREMENTAL_KINDS
+lazy from meshnet.linux.plaintext_guard import remove_plaintext_rules
 
 # Keeps log lines readable.
 _MAX_NAMES = 8
@@ -37,8 +41,6 @@ def clean_up_at_start(peer: PeerName, tap: str | None, config: NodeConfig) -> No
     start = StartingNode(bridge_name, tuple(config.addresses))
     for orphan in clean_up_bridges(peer, {peer, *others}, start):
         if orphan.stale_addresses:  # Its rules would drop these addresses' traffic on our device.
-            from meshnet.linux.firewall.host_firewall import remove_rules
-
             with contextlib.suppress(MeshError):  # The firewall feature reports the cause.
                 remove_rules([orphan.bridge.name])
         if orphan.users:
@@ -50,8 +52,6 @@ def clean_up_at_start(peer: PeerName, tap: str | None, config: NodeConfig) -> No
 
 def _remove_data_path(peer: PeerName) -> list[str]:
     """Remove a stopped peer's tunnels, and then their guard; return the device names."""
-    from meshnet.linux.plaintext_guard import remove_plaintext_rules
-
     removed = remove_tunnels(peer)
     remove_plaintext_rules(peer)
     return removed
@@ -68,9 +68,6 @@ def remove_host_state(peer: PeerName) -> list[str]:
 
     No node of ``peer`` may be running. Raises OSError, or MeshError if firewall rules remain.
     """
-    from meshnet.linux.attachments import find_attachments
-    from meshnet.linux.firewall.host_firewall import remove_rules
-
     removed, links = _remove_data_path(peer), list_links()
     ports = find_attachments(links)
     bridges = {each.bridge.index: each.bridge.name for each in clean_up_bridges(peer, {peer}, None)}
@@ -87,9 +84,6 @@ def remove_host_state(peer: PeerName) -> list[str]:
 
 def _find_bridges_with_rules(links: Sequence[Link]) -> list[Link]:
     """Return the external bridges with a stopped node's policy or services, even unaddressed."""
-    from meshnet.linux.firewall.host_firewall import list_own_kinds
-    from meshnet.linux.firewall.tables import INCREMENTAL_KINDS
-
     external = (link for link in links if link.kind == "bridge" and not is_node_device(link))
     with contextlib.suppress(OSError):  # The kernel has no nftables.
         unserved = (bridge for bridge in external if not find_node_tap(bridge, links))

@@ -42,6 +42,7 @@ from meshnet.node.host.route_pinner import RoutePinner
 from meshnet.ports import FramePort, Offload
 from meshnet.settings.options import NodeConfig
 from meshnet.troubles import Trouble
+lazy from meshnet.tap.device import Tap
 
 # The maximum MTU of a Linux TAP device (drivers/net/tun.c).
 MAX_TAP_MTU = 65521
@@ -278,8 +279,6 @@ def open_host_devices(
     """
     if config.tap is None:
         return None
-    from meshnet.tap.device import Tap
-
     if inherited is not None:
         port = Tap.inherit(inherited.descriptor, config.tap, config.mesh.mtu, inherited.offloads)
     else:

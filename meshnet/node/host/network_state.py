@@ -7,7 +7,6 @@ import errno
 import ipaddress
 import time
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING
 
 from meshnet.ids import Interface, Network
 from meshnet.linux.addresses import HostAddress, host_addresses, most_useful
@@ -36,9 +35,7 @@ from meshnet.linux.routing.underlay_bypass import (
 )
 from meshnet.node.host.throttle import Throttle
 from meshnet.troubles import Trouble
-
-if TYPE_CHECKING:
-    from meshnet.report import RouteNote
+lazy from meshnet.report import RouteNote
 
 # Processing this many routes takes 0.2 s. An Internet router has a million, but few overlap the
 # overlay, and the rest are filtered out before parsing.

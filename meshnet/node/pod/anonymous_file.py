@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from typing import BinaryIO
+lazy import tempfile
 
 
 def open_anonymous_file(name: str) -> BinaryIO:
@@ -11,6 +12,4 @@ def open_anonymous_file(name: str) -> BinaryIO:
     # A Python that was built for an old C library, as conda's is, lacks this function.
     if hasattr(os, "memfd_create"):
         return os.fdopen(os.memfd_create(name), "w+b")
-    import tempfile  # Its imports would cost every pod memory.
-
     return tempfile.TemporaryFile(prefix=name)

@@ -5,12 +5,15 @@ from __future__ import annotations
 import logging
 import time
 from typing import Any
+lazy import asyncio
 
 from meshnet.errors import MeshError
 from meshnet.features.kubernetes import API_SERVER, CREDENTIALS, NODE_NAME
 from meshnet.features.kubernetes.event_queue import REFRESH_INTERVAL_S, build_event
 from meshnet.settings.setting import Settings
 from meshnet.troubles import Trouble
+lazy from meshnet.features.kubernetes.api.client import KubernetesApi
+lazy from meshnet.features.kubernetes.node_status import record_event
 
 # A request blocks the launcher, so it has a short timeout and is retried rarely.
 _REQUEST_TIMEOUT_S = 3.0
@@ -39,11 +42,6 @@ class EventRecorder:
         self._due_at[trouble.id] = time.monotonic() + delay_s
 
     def _record(self, trouble: Trouble) -> None:
-        import asyncio
-
-        from meshnet.features.kubernetes.api.client import KubernetesApi
-        from meshnet.features.kubernetes.node_status import record_event
-
         server, credentials = self._settings[API_SERVER], self._settings[CREDENTIALS]
         with KubernetesApi(server, credentials, timeout_s=_REQUEST_TIMEOUT_S) as api:
 

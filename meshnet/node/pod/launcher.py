@@ -33,6 +33,7 @@ from meshnet.settings.exit_status import EXIT_FAILURE, EXIT_REPLACED, EXIT_USAGE
 from meshnet.store.identity import IDENTITY_FILE
 from meshnet.troubles import Trouble
 from meshnet.values import Value
+lazy from meshnet.node.pod.cleanup import remove_former_mesh
 
 # The container exits once the node has crashed this often within the window.
 MAX_CRASHES = 5
@@ -167,8 +168,6 @@ class Launcher:
         return True
 
     def _remove_former_mesh(self) -> None:
-        from meshnet.node.pod.cleanup import remove_former_mesh
-
         remove_former_mesh(self._plan.state_dir, self._plan.api)
 
     def _check_for_foreign_node(self) -> None:

@@ -3,19 +3,14 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING
+lazy import argparse
 
 from meshnet.features.cni import BIN_DIR, CONF_DIR
 from meshnet.features.kubernetes.pod_layout import HOST_RUN_DIR, POD_DIR, READY_FILE
 
-if TYPE_CHECKING:
-    import argparse
-
 
 def build_path_parser(program: str) -> argparse.ArgumentParser:
     """Build a parser for the options that name a pod's directories."""
-    import argparse
-
     parser = argparse.ArgumentParser(prog=program, allow_abbrev=False)
     for option, default, text in (
         ("--cni-bin-dir", BIN_DIR, "the host's directory of CNI plugins"),

@@ -11,15 +11,23 @@ import os
 import sys
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from meshnet.node.logs import start_logging
 from meshnet.node.pod.launcher import LaunchPlan
 from meshnet.troubles import Trouble
 from meshnet.values import Value
-
-if TYPE_CHECKING:
-    from meshnet.node.pod.events import EventRecorder
+lazy from meshnet.aio.config import DEFAULT_PORT
+lazy from meshnet.features import load
+lazy from meshnet.features.kubernetes import CNI_CONF_DIR
+lazy from meshnet.features.kubernetes.host import find_running_weave
+lazy from meshnet.ids import split_host_port
+lazy from meshnet.node.host.bridge_name import find_managed_bridge
+lazy from meshnet.node.pod.environment import build_environment
+lazy from meshnet.node.pod.events import EventRecorder
+lazy from meshnet.node.pod.networkd import exempt_devices
+lazy from meshnet.node.pod.paths import build_path_parser
+lazy from meshnet.settings.pod import POD_DIR
+lazy from meshnet.settings.sources import read_sources
 
 PROGRAM = "meshnet.node.pod"
 
@@ -43,16 +51,6 @@ class PodSettings(Value, secret=("arguments",)):
 
 def prepare_pod() -> PodSettings:
     """Validate the pod's options, and configure systemd-networkd. Raises MeshError or OSError."""
-    from meshnet.aio.config import DEFAULT_PORT
-    from meshnet.features.kubernetes import CNI_CONF_DIR
-    from meshnet.features.kubernetes.host import find_running_weave
-    from meshnet.ids import split_host_port
-    from meshnet.node.host.bridge_name import find_managed_bridge
-    from meshnet.node.pod.environment import build_environment
-    from meshnet.node.pod.networkd import exempt_devices
-    from meshnet.node.pod.paths import build_path_parser
-    from meshnet.settings.pod import POD_DIR
-
     paths, arguments = build_path_parser(PROGRAM).parse_known_args()
     variables = {
         # Per-thread malloc arenas and the column tables of code objects cost each process memory.
@@ -101,8 +99,6 @@ class TroubleHandler:
         """Return a trouble for as long as Weave Net holds the mesh's port."""
         if self._settings.blocked_port is None:
             return None
-        from meshnet.features.kubernetes.host import find_running_weave
-
         return find_running_weave(self._settings.blocked_port)
 
     def report(self, trouble: Trouble) -> None:
@@ -111,9 +107,5 @@ class TroubleHandler:
 
     @cached_property
     def _recorder(self) -> EventRecorder:
-        from meshnet.features import load
-        from meshnet.node.pod.events import EventRecorder
-        from meshnet.settings.sources import read_sources
-
         sources = read_sources(self._settings.arguments, self._settings.plan.variables, load)
         return EventRecorder(sources.settings())

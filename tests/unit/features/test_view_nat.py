@@ -61,8 +61,8 @@ def run_steps(monkeypatch, steps, *, is_watched, node_name="n1", cost_s=0.0, mes
     monkeypatch.setattr(clock, "now", lambda: state.step * STEP_S)
     monkeypatch.setattr(translations.time, "thread_time", lambda: state.cpu_s)
     monkeypatch.setattr(asyncio, "sleep", start_next_step)
-    monkeypatch.setattr(conntrack, "list_translations", dump)
-    monkeypatch.setattr(conntrack, "RefusalMonitor", Mock(side_effect=OSError))
+    monkeypatch.setattr(translations, "list_translations", dump)
+    monkeypatch.setattr(translations, "RefusalMonitor", Mock(side_effect=OSError))
     node = SimpleNamespace(settings=Settings({NODE_NAME.name: node_name}), mesh=mesh or FakeMesh())
     with contextlib.suppress(EOFError):
         asyncio.run(translations.follow_translations(node, record, lambda: is_watched))
@@ -117,7 +117,7 @@ def test_a_refusal_is_published_only_once_it_is_a_failure(monkeypatch, failure_a
     monkeypatch.setattr(clock, "now", lambda: state.now)
     monkeypatch.setattr(asyncio, "sleep", sleep)
     monkeypatch.setattr(translations, "wait_readable", wait_readable)
-    monkeypatch.setattr(conntrack, "RefusalMonitor", lambda: monitor)
+    monkeypatch.setattr(translations, "RefusalMonitor", lambda: monitor)
     node = SimpleNamespace(settings=Settings({NODE_NAME.name: "n1"}), mesh=FakeMesh())
     with pytest.raises(EOFError):
         asyncio.run(translations._TranslationTracker(node, record, bool)._follow_refusals())

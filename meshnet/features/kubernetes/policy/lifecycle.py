@@ -8,7 +8,6 @@ from collections.abc import AsyncIterator
 from functools import partial
 from http import HTTPStatus
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from meshnet.aio import clock
 from meshnet.aio.tasks import Tasks
@@ -27,10 +26,7 @@ from meshnet.features.kubernetes.policy.marker import read_marker, write_marker
 from meshnet.features.kubernetes.policy.source import NodeAddresses, PolicySource
 from meshnet.features.policy import provide_sources
 from meshnet.settings.core import STATE_DIR
-
-if TYPE_CHECKING:
-    from meshnet.features.attach import PortReader
-
+lazy from meshnet.features.attach import PortReader
 
 # Longer than the helper takes to give up on a connection.
 WATCH_TIMEOUT_S = 5.0

@@ -9,14 +9,14 @@ from __future__ import annotations
 
 import contextlib
 
+lazy from meshnet.linux.firewall.host_firewall import list_own_kinds
+lazy from meshnet.linux.firewall.tables import SERVICES
+
 
 def has_tables(interface: str) -> bool:
     """Return True if the kernel has the balancer's table for ``interface``."""
     if not interface:
         return False
-    from meshnet.linux.firewall.host_firewall import list_own_kinds
-    from meshnet.linux.firewall.tables import SERVICES
-
     with contextlib.suppress(OSError):  # Without nftables, there is none.
         return SERVICES in list_own_kinds(interface)
     return False

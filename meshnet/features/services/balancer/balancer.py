@@ -8,7 +8,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator
 from ipaddress import ip_address
-from typing import TYPE_CHECKING, NamedTuple, NoReturn, Self
+from typing import NamedTuple, NoReturn, Self
 
 from meshnet.aio import clock
 from meshnet.aio.shield import wait_shielded
@@ -38,10 +38,7 @@ from meshnet.linux.firewall.tables import IP_FAMILIES
 from meshnet.signals import Signal
 from meshnet.troubles import Trouble
 from meshnet.wire.packets import VIP_MAC
-
-if TYPE_CHECKING:
-    from meshnet.features.services.library import Services
-
+lazy from meshnet.features.services.library import Services
 
 # No event reports a new listener on a published port, or the end of a grace period.
 _POLL_INTERVAL_S = 2.0

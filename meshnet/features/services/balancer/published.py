@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from ipaddress import IPv4Address, ip_address
-from typing import TYPE_CHECKING
 
 from meshnet.aio import clock
 from meshnet.aio.tasks import iter_cooperatively
@@ -26,11 +25,9 @@ from meshnet.linux import sock_diag
 from meshnet.linux.firewall.port_mappings import PortMapping
 from meshnet.linux.sock_diag import Listener
 from meshnet.troubles import Trouble
-
-if TYPE_CHECKING:
-    from meshnet.features.attach import Ports
-    from meshnet.features.policy import PolicyService
-    from meshnet.ports import StatePort
+lazy from meshnet.features.attach import Ports
+lazy from meshnet.features.policy import PolicyService
+lazy from meshnet.ports import StatePort
 
 _IPV6 = "::"
 

@@ -18,6 +18,7 @@ from meshnet.features.view.facts import MACHINE, MachineFact
 from meshnet.features.view.record import Record
 from meshnet.features.view.usage_log import HOST_KEY, Usage
 from meshnet.linux.containers.pseudo_files import find_number, read_file
+lazy from meshnet.features.view.usage.containers import ContainerMonitor
 
 # The unwatched interval stays below `usage_log.MAX_SAMPLE_INTERVAL_S`, even if a timer is late.
 _UNWATCHED_INTERVAL_S, _WATCHED_INTERVAL_S = 28.0, 1.9
@@ -39,8 +40,6 @@ async def monitor_usage(node: Node, record: Record, watched: asyncio.Event) -> N
                 if usage is not None:
                     record.usage.add(HOST_KEY, usage, clock.now())
             if containers is None and (ports := shared_ports.running) and any(ports.iter_ports()):
-                from meshnet.features.view.usage.containers import ContainerMonitor
-
                 endpoints = await node.shared(endpoints_of).start()
                 containers = ContainerMonitor(node, ports, endpoints, record)
                 stack.callback(containers.close)

@@ -31,6 +31,7 @@ from meshnet.linux.firewall.incremental.model import TableModel
 from meshnet.linux.firewall.nftables import ElementChange, TableId
 from meshnet.linux.firewall.tables import Table, build_copy_id, build_removal_script, count_rules
 from meshnet.linux.netlink import NETLINK_NETFILTER, RequestMessage, open_batch_socket
+lazy from meshnet.linux.firewall.incremental.commands import UnsupportedCommandError, pack_commands
 
 # A probe takes an RCU grace period, so a write begins with one only for the families that some
 # writer of this process has found missing.
@@ -294,8 +295,6 @@ def _pack_commands(commands: Sequence[str]) -> list[RequestMessage] | None:
     """Encode `nft` commands as netlink requests, or return None if they need `nft`."""
     if not commands:
         return []
-    from meshnet.linux.firewall.incremental.commands import UnsupportedCommandError, pack_commands
-
     try:
         return pack_commands(commands)
     except UnsupportedCommandError:
