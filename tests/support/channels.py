@@ -9,7 +9,6 @@ from meshnet.core.gossip.channels.fold import ignore_bad_entry
 from meshnet.core.gossip.channels.manager import (
     BadEntry,
     ChannelManager,
-    LatticeT,
     ManagerEvent,
     OpenChannel,
 )
@@ -38,7 +37,9 @@ def build_signed_fragment(
     return sign_fragment(who, NETWORK_ID, channel, tree, incarnation=1, sequence=sequence)
 
 
-def fold_from_scratch(replica: Replica, channel: ChannelId, kind: type[LatticeT]) -> LatticeT:
+def fold_from_scratch[LatticeT: Lattice[Any]](
+    replica: Replica, channel: ChannelId, kind: type[LatticeT]
+) -> LatticeT:
     """Compute a channel's value from scratch, as a newly joined peer would."""
     value = kind()
     for writer, fragment in replica.channel(channel).items():
@@ -99,7 +100,7 @@ class Member:
         while (channel_event := self.channels.next_event()) is not None:
             self.events.append(channel_event)
 
-    def update[**P](
+    def update[LatticeT: Lattice[Any], **P](
         self,
         opened: OpenChannel[LatticeT],
         mutator: Callable[Concatenate[LatticeT, Origin, P], LatticeT],
