@@ -4,9 +4,15 @@ from __future__ import annotations
 
 import re
 import tomllib
+from bisect import bisect_left
+from collections.abc import Iterator
+from itertools import pairwise
 from typing import Any
 
 from meshnet.settings.text_files import InvalidFileError
+
+type KeyPath = tuple[str | int, ...]
+"""The keys and array indexes that lead to a value."""
 
 # No file needs a depth above 4, and tomllib recurses into arrays.
 _MAX_DEPTH = 16
@@ -15,12 +21,13 @@ _MAX_KEY_PARTS = 8
 # Longer than a policy's name. Python refuses to convert a very long integer.
 _MAX_WORD_CHARACTERS = 1024
 # A closing quote is optional, so that an unterminated string is scanned only once.
-TOKEN = re.compile(
+_TOKEN = re.compile(
     r'''#[^\n]*+|"""(?:[^"\\]|\\.|"(?!""))*+"{0,5}|"(?:[^"\\\n]|\\.)*+"?'''
     r"""|'''(?:[^']|'(?!''))*+'{0,5}|'[^'\n]*+'?|[\[\]{}=,.\n]|[^\s\[\]{}=,.#"']++""",
     re.DOTALL,
 )
-"""Matches a comment, a string, a punctuation mark, a line ending or a bare word."""
+_CLOSING = {"[": "]", "{": "}"}
+_HEADER = re.compile(r"[ \t]*\[")
 _STRINGS = re.compile(r""""(?:[^"\\]|\\.)*+"?|'[^']*+'?""")
 _TYPOGRAPHIC_QUOTES = "\u201c\u201d\u201e\u2018\u2019\u00ab\u00bb"
 _SEPARATOR_HINTS = {
@@ -52,19 +59,59 @@ def parse_toml(text: str) -> dict[str, Any]:
     return document
 
 
+def find_line(text: str, path: KeyPath) -> int:
+    """Return the line on which a valid document first defines ``path``.
+
+    tomllib records no positions, so this bisects for the shortest prefix that has the path.
+    """
+    text = _blank_other_tables(text, path[0])
+    open_at = {0: (), **{found.end(): opened for found, opened in _scan(text) if found[0] == "\n"}}
+
+    def is_defined(end: int) -> bool:
+        closing = "".join(_CLOSING[text[i]] for i in reversed(open_at[end]))
+        value: Any = tomllib.loads(text[:end] + closing)
+        try:
+            for key in path:
+                value = value[key]
+        except LookupError:
+            return False
+        return True
+
+    starts = list(open_at)
+    return _count_lines(text, starts[bisect_left(starts, True, key=is_defined) - 1])
+
+
+def _blank_other_tables(text: str, name: str | int) -> str:
+    """Replace the tables that do not define ``name`` with empty lines, which parse faster."""
+    starts = (found.end() for found, opened in _scan(text) if found[0] == "\n" and not opened)
+    headers = (start for start in starts if _HEADER.match(text, start))
+    tables = (text[start:end] for start, end in pairwise([0, *headers, len(text)]))
+    return "".join(t if name in tomllib.loads(t) else "\n" * t.count("\n") for t in tables)
+
+
+def _scan(text: str) -> Iterator[tuple[re.Match[str], tuple[int, ...]]]:
+    """Yield each token, with the indexes of the brackets and braces that are open after it."""
+    opened: tuple[int, ...] = ()
+    for found in _TOKEN.finditer(text):
+        if found[0] in "[{":
+            opened = (*opened, found.start())
+        elif found[0] in "]}":
+            opened = opened[:-1]
+        yield found, opened
+
+
 def _count_lines(text: str, end: int) -> int:
     return text.count("\n", 0, end) + 1
 
 
 def _find_excess(text: str) -> int | None:
     """Return the index of the first token that is nested too deeply or is oversized, if any."""
-    depth = dots = 0
-    for found in TOKEN.finditer(text):
+    dots = 0
+    for found, opened in _scan(text):
         token = found[0]
-        depth += (token in "[{") - (token in "]}")
         dots = 0 if token in "=,\n" else dots + (token == ".")
         is_oversized = len(token) > _MAX_WORD_CHARACTERS and token[0] not in "\"'#"
-        if depth > _MAX_DEPTH or dots >= _MAX_KEY_PARTS or is_oversized:
+        if len(opened) > _MAX_DEPTH or dots >= _MAX_KEY_PARTS or is_oversized:
             return found.start()
     return None
 
@@ -86,18 +133,15 @@ def _find_unclosed_brace(text: str, error: tomllib.TOMLDecodeError) -> int | Non
     is_closed_later = "}" in text[error.pos :].partition("{")[0]
     if is_closed_later or not error.msg.startswith(_BRACE_ERRORS):
         return None
-    opened = []
-    for found in TOKEN.finditer(text, 0, error.pos):
-        if found[0] == "{":
-            opened.append(found.start())
-        elif found[0] == "}":
-            opened.pop()
-    return opened[-1] if opened else None
+    opened = [(), *(each for _, each in _scan(text[: error.pos]))][-1]
+    return opened[-1] if opened and text[opened[-1]] == "{" else None
 
 
 def _find_wrong_character(line: str) -> str:
     import unicodedata
 
+    if line.startswith("```"):
+        return "remove the Markdown fence"
     code = _STRINGS.sub('""', line).partition("#")[0]
     for character in code:
         if character in _TYPOGRAPHIC_QUOTES:

@@ -395,7 +395,7 @@ def test_environment_and_command_line_override_the_file(tmp_path: Path) -> None:
         ("mtu = 1400\npeers = ['a'\nbridge = 'br0'", "line 3:.*Unclosed array"),
         ("mtu = 1400\npeers = ['a'\n", "line 2:.*end of the file: Unclosed array"),
         ("dns = { ttl = 1\nmtu = 1400\n", "line 1:.*closing }"),
-        ("```toml\nmtu = 1400\n```\n", "line 1: [^;]*$"),
+        ("```toml\nmtu = 1400\n```\n", "line 1: .*Markdown fence$"),
         ("config = 'x'", "unknown option 'config';"),
         ("metrics = true", 'metrics = "127.0.0.1:6782"$'),
         ("[node]", "unknown section 'node'"),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection
 from difflib import get_close_matches
 from typing import Any, NamedTuple
 
@@ -24,7 +24,7 @@ from meshnet.features.policy.native.specs import (
     is_trusted,
 )
 from meshnet.settings.text_files import InvalidFileError, decode_text
-from meshnet.settings.toml_syntax import TOKEN, parse_toml
+from meshnet.settings.toml_syntax import KeyPath, find_line, parse_toml
 from meshnet.settings.toml_writer import format_key
 
 # The size for which the compiler's speed is measured.
@@ -42,8 +42,6 @@ _SYNONYMS = {
     **dict.fromkeys(("to", "source", "src"), "from"),
     **dict.fromkeys(("from", "destination", "dst"), "to"),
 }
-KeyPath = tuple[str | int, ...]
-"""The keys and array indexes that lead to a value."""
 
 
 class PolicyFile(NamedTuple):
@@ -237,84 +235,3 @@ def _check_size(path: KeyPath, record: bytes, remedy: str) -> None:
     if len(record) > MAX_RECORD_BYTES:
         size = f"{len(record)} bytes as a record: the limit is {MAX_RECORD_BYTES}"
         raise _InvalidValueError(path, f"{path[0]!r} takes {size}; {remedy}")
-
-
-def _tokenise(text: str) -> Iterator[tuple[str, int]]:
-    """Yield each token except comments, with the number of the line on which it starts."""
-    line = 1
-    for found in TOKEN.finditer(text):
-        if not (token := found[0]).startswith("#"):
-            yield token, line
-            line += token.count("\n")
-
-
-def find_line(text: str, path: KeyPath) -> int:
-    """Return the line on which a valid document first defines ``path`` or something within it."""
-    located = _Scanner(text).scan_document()
-    return next((line for found, line in located if found[: len(path)] == path), 1)
-
-
-class _Scanner:
-    """A recursive descent over a valid document, which yields the path and line of each value."""
-
-    def __init__(self, text: str) -> None:
-        self._tokens = _tokenise(text)
-        self._token, self._line = next(self._tokens, ("", 0))
-
-    def scan_document(self) -> Iterator[tuple[KeyPath, int]]:
-        table: KeyPath = ()
-        last_indexes: dict[KeyPath, int] = {}
-        while self._token:
-            line = self._line
-            if self._accept("["):
-                table = self._read_header(last_indexes)
-                yield table, line
-            elif not self._accept("\n"):
-                yield from self._scan_pair(table)
-
-    def _read_header(self, last_indexes: dict[KeyPath, int]) -> KeyPath:
-        """Read ``[KEY]`` or ``[[KEY]]``. An array of tables stands for its last element."""
-        is_array = self._accept("[")
-        *parents, name = self._read_key("]")
-        self._accept("]")
-        path: KeyPath = ()
-        for key in parents:
-            path = (*path, key)
-            if path in last_indexes:
-                path = (*path, last_indexes[path])
-        path = (*path, name)
-        if not is_array:
-            return path
-        last_indexes[path] = last_indexes.get(path, -1) + 1
-        return (*path, last_indexes[path])
-
-    def _scan_pair(self, table: KeyPath) -> Iterator[tuple[KeyPath, int]]:
-        yield from self._scan_value((*table, *self._read_key("=")))
-
-    def _scan_value(self, path: KeyPath) -> Iterator[tuple[KeyPath, int]]:
-        yield path, self._line
-        if self._token not in "[{":
-            while self._token not in ",]}\n":  # The empty token at the end is in any string.
-                self._advance()
-            return
-        closing, index = "]" if self._advance() == "[" else "}", 0
-        while not self._accept(closing):
-            if self._token in ",\n":
-                self._advance()
-            elif closing == "}":
-                yield from self._scan_pair(path)
-            else:
-                yield from self._scan_value((*path, index))
-                index += 1
-
-    def _read_key(self, end: str) -> list[str]:
-        words = (word for word in iter(self._advance, end) if word != ".")
-        return [parse_toml(f"k={w}")["k"] if w[0] in "\"'" else w for w in words]
-
-    def _accept(self, token: str) -> bool:
-        return self._token == token and bool(self._advance())
-
-    def _advance(self) -> str:
-        token = self._token
-        self._token, self._line = next(self._tokens, ("", 0))
-        return token

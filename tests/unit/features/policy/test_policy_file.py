@@ -198,6 +198,12 @@ def test_a_file_of_another_encoding_or_format_is_named_as_such(content, line, na
     assert (error.line, named in str(error)) == (line, True)
 
 
+def test_the_line_is_found_in_a_policy_that_continues_after_another():
+    text = '[[a.accept]]\n  [b]\nselect = "x=y"\naccept = []\n'
+    text += '[a]\nselect = "x=y"\n[[a.accept]]\nport = 1'
+    assert refuse(text).line == 8
+
+
 def test_limits_are_exact():
     policies = [f'[p{n}]\nselect = "name=a"\naccept = []\n' for n in range(MAX_POLICIES + 1)]
     assert len(parse_file("".join(policies[:-1])).policies) == MAX_POLICIES
