@@ -4,8 +4,6 @@ python channel_peer.py write KEYS DIRECTORY    # serves until its stdin ends
 python channel_peer.py read KEYS ADDRESS
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

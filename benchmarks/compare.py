@@ -10,8 +10,6 @@
 benchmarks/README.md describes each row and metric.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Callable

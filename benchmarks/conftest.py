@@ -1,7 +1,5 @@
 """Selects the quick benchmarks, and reports throughput, printed results and missed targets."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from pathlib import Path
 

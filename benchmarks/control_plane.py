@@ -10,8 +10,6 @@ Results accumulate in one JSON file (`--results`), keyed by run, so runs can be 
 benchmarks/README.md describes each metric.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import json

@@ -15,8 +15,6 @@ Results for 1,000 peers, per peer and update (`Plumtree` ships with at least 6 e
     at least 6 eager       9.2   1703  0.10 / 0.15 / 0.19                             840
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import math

@@ -5,8 +5,6 @@ python far_peer.py sync ADDRESS
 python far_peer.py ask ADDRESS BYTES
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import statistics

@@ -7,8 +7,6 @@
 `tools/engines.sh bench` unpacks wrk, nginx and iptables. benchmarks/README.md describes the rows.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import sys

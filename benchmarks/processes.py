@@ -1,7 +1,5 @@
 """Reads the resource usage of running processes."""
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

@@ -3,8 +3,6 @@
 The markup is generated directly, because it takes a few lines and avoids a plotting dependency.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 # The Okabe-Ito palette, which is safe for colour-blind readers.

@@ -4,8 +4,6 @@ The hosts are reachable by their records, but their ports are closed. The node t
 link, and receives every update once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ipaddress

@@ -1,7 +1,5 @@
 """Compares results with their targets. conftest.py reports the misses when the benchmark ends."""
 
-from __future__ import annotations
-
 misses: list[str] = []
 """The targets that the running benchmark has missed."""
 

@@ -4,8 +4,6 @@ Its CPU time is compared with sending the same bytes as messages, and the sessio
 transfer with the idle RTT.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -1,7 +1,5 @@
 """Benchmarks the node's CPU time for one CNI ADD and DEL, with few and with many containers."""
 
-from __future__ import annotations
-
 import time
 from concurrent.futures import ThreadPoolExecutor
 

@@ -1,7 +1,5 @@
 """Compares the bulk write of an OrMap, and a newcomer's sync, with release 0.3 and with pycrdt."""
 
-from __future__ import annotations
-
 import json
 import statistics
 import subprocess

@@ -1,7 +1,5 @@
 """Benchmarks IPAM startup, container endpoint propagation and endpoint memory on real nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import statistics

@@ -1,8 +1,6 @@
 """Benchmarks a burst of full-size frames through the sans-IO data path, without sockets or
 devices."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

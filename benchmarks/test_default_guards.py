@@ -3,8 +3,6 @@
 Both releases run at the same time, and take turns. Run with `pytest -s`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -6,8 +6,6 @@ instruction or a context switch. The variable KERNELS names the guests' Debian r
 another build of that program than Debian's.
 """
 
-from __future__ import annotations
-
 import compileall
 import json
 import os

@@ -11,8 +11,6 @@ Measured on two cores: 5,000 addresses took 0.78 of the time of `bridge -batch` 
 s of CPU time, against 0.01 s when idle.
 """
 
-from __future__ import annotations
-
 import contextlib
 import statistics
 import time

@@ -4,8 +4,6 @@ The nodes have the options of `meshnet install`: a password, a bridge, IPAM and 
 FORMATION_NODES, FORMATION_RUNS and FORMATION_WATCH_S override the defaults.
 """
 
-from __future__ import annotations
-
 import compileall
 import contextlib
 import math

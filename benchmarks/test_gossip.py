@@ -1,7 +1,5 @@
 """Benchmarks gossip channels: signed flushes, merging entries, and resync traffic per change."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

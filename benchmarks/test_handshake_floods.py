@@ -1,8 +1,6 @@
 """Benchmarks rejecting an unauthenticated handshake initiation, against responding to a valid
 one."""
 
-from __future__ import annotations
-
 import itertools
 import os
 

@@ -1,7 +1,5 @@
 """Measures an idle node's memory and CPU usage with 20 peers, with and without metrics."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Benchmarks a durable journal append against a bare write and `fdatasync` of the same size."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

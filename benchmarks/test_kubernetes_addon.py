@@ -1,7 +1,5 @@
 """Benchmarks the add-on on a real cluster: installation, rolling update and crash recovery."""
 
-from __future__ import annotations
-
 import contextlib
 import statistics
 import time

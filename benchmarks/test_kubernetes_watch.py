@@ -5,8 +5,6 @@ the node over the overlay in each phase. Finally, three peers publish the endpoi
 pods, as the other Nodes of a real mesh would.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

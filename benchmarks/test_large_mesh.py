@@ -3,8 +3,6 @@
 The node has the options of `meshnet install`. A first join includes the start of the process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import statistics

@@ -4,8 +4,6 @@ The browser, the server and the emulated nodes share this machine's cores. The m
 600 containers with their usage, and 60 failures.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Iterator, Sequence

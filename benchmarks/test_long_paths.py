@@ -4,8 +4,6 @@ The round trips of a sync are its additional time, compared with a path without 
 on a slow line, both transfers and the pings beside them are compared with release 0.4.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import statistics

@@ -4,8 +4,6 @@ A container sends the stream, and its neighbour sends multicast heartbeats meanw
 `pytest benchmarks/test_multicast.py -s`, as root. Figures are medians of interleaved rounds.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import statistics

@@ -1,7 +1,5 @@
 """Benchmarks DNS: zone lookups, query throughput against dnsmasq, and record propagation time."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

@@ -1,7 +1,5 @@
 """Microbenchmarks of individual data path and routing components."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -1,7 +1,5 @@
 """Benchmarks the Kubernetes add-on's host side: CNI ADD, and the cost of kube-proxy's changes."""
 
-from __future__ import annotations
-
 import os
 import statistics
 import subprocess

@@ -4,8 +4,6 @@ A mock API server lists the Nodes, their pods, and finally one NetworkPolicy per
 benchmark needs root.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import signal

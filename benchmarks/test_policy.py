@@ -4,8 +4,6 @@ Run with `pytest -s`. Each figure is the median of at least five rounds, and is 
 limit is checked.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import statistics

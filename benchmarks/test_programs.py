@@ -1,7 +1,5 @@
 """Benchmarks programs on the overlay, as a user other than root: the join, and one TCP stream."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import statistics

@@ -5,8 +5,6 @@ TAP devices and loopback UDP. The baseline is a forwarder that only encrypts and
 The two alternate, so their ratio is comparable between machines.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

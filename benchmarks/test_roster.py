@@ -3,8 +3,6 @@
 The engines are real and the network is simulated, so only the CPU time depends on the machine.
 """
 
-from __future__ import annotations
-
 import gc
 import statistics
 import time

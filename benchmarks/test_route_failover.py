@@ -4,8 +4,6 @@ A container starts a connection every 50 ms, and its host has 42 routes. The tar
 round. The benchmark needs root.
 """
 
-from __future__ import annotations
-
 import statistics
 import tempfile
 import time

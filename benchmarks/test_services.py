@@ -4,8 +4,6 @@ Run with `pytest -s` after `tools/engines.sh bench`. Each figure is the median o
 rounds, and is printed before its limit is checked. test_time_limits.py has the failover times.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import shutil

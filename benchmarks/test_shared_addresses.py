@@ -1,7 +1,5 @@
 """Benchmarks IPAM allocation on a node that owns a range, with 100 and 100,000 addresses in use."""
 
-from __future__ import annotations
-
 import itertools
 from ipaddress import ip_network
 

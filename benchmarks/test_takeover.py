@@ -5,8 +5,6 @@ The pause is the longest run of lost datagrams, sent every 2 ms in both directio
 kernels that have them.
 """
 
-from __future__ import annotations
-
 import shutil
 import statistics
 from typing import Any

@@ -3,8 +3,6 @@
 Also measures two full peers over loopback and, as root, a TCP stream between two TAP devices.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable

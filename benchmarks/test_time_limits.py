@@ -3,8 +3,6 @@
 Run with `pytest -s`, as root. Each figure is the median of five runs of its test.
 """
 
-from __future__ import annotations
-
 import json
 import statistics
 import subprocess

@@ -4,8 +4,6 @@ Run with `pytest -s`, as root. Three equal hosts run at the same time, each in a
 one without the view, one unwatched, and one that serves an open page.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from concurrent.futures import ThreadPoolExecutor

@@ -4,8 +4,6 @@ A flood of failing connections may take 1 % of a core, 2 % while watched, and 5 
 test_usage_costs.py has the host with 100 containers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

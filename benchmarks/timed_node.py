@@ -1,7 +1,5 @@
 """Runs a node that, after SIGRTMIN, prints the elapsed time and the CPU time of each stall."""
 
-from __future__ import annotations
-
 import asyncio
 import runpy
 import signal

@@ -4,8 +4,6 @@ python -m meshnet.node --listen 127.0.0.1 --feature examples/notice_board.py
 meshnet --feature examples/notice_board.py notices "back at five"
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager

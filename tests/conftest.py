@@ -1,7 +1,5 @@
 """Shared by all tiers: unpacked programs, garbage collection, selection and outcomes."""
 
-from __future__ import annotations
-
 import gc
 import json
 import os

@@ -3,8 +3,6 @@
 DIRECTORY gets the layout of /usr/share.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from pathlib import Path

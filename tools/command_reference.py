@@ -1,7 +1,5 @@
 """Generate the sections of docs/reference/commands.md from the commands' help texts."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Each table is written between two marker comments in its page. With --check, not
 and the exit status is 1 if a page is out of date.
 """
 
-from __future__ import annotations
-
 import difflib
 import os
 import re

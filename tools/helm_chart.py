@@ -4,8 +4,6 @@ The manifests are rendered with placeholders, which then become template actions
 nothing is written, and the exit status is 1 if the chart is out of date.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

@@ -4,8 +4,6 @@ flanneld forwards no packet, so the replica only creates the same devices, route
 no kube-proxy, whose rules would slow it further.
 """
 
-from __future__ import annotations
-
 from meshnet.cli.lab.hosts import LabError, check_tools
 from meshnet.linux.firewall import br_netfilter
 from overlays.testbed import Container, Testbed, Traffic

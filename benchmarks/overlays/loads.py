@@ -4,8 +4,6 @@ A turn can thus be far shorter than a client's start-up. The server's /proc/PID/
 payload or the responses.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

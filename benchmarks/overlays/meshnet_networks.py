@@ -1,7 +1,5 @@
 """meshnet between containers with isolation, a policy, VIPs and sampling, and between hosts."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping
 from functools import partial

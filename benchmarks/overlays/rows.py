@@ -1,7 +1,5 @@
 """The rows of the comparison, their budgets, and the alternating turns that measure a row."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import time

@@ -1,7 +1,5 @@
 """Two hosts with three containers, and the interface of a network that connects them."""
 
-from __future__ import annotations
-
 from typing import NamedTuple, Protocol
 
 from meshnet.cli.lab.hosts import UNDERLAY_IPV4, Namespace

@@ -1,7 +1,5 @@
 """A node feature that logs the host's address once the node has routes to the whole mesh."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

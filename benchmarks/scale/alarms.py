@@ -5,8 +5,6 @@ probe responses count as evidence of liveness, so it yields more false positives
 The second method runs full engines on an emulated network, and takes a thousand times as long.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Callable

@@ -4,8 +4,6 @@ Forming a mesh of 1,000 peers takes a million record updates. Later phases can b
 that cost by seeding each peer with the records that it would have learnt.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from unittest import mock

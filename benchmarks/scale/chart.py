@@ -4,8 +4,6 @@ The left panel shows the fraction of peers that have received an update. The rig
 fraction that have the other side's update after a partition heals.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from typing import Any

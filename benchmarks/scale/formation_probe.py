@@ -3,8 +3,6 @@
 Polling the nodes' reports instead would slow down an overloaded mesh, and itself take seconds.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

@@ -1,7 +1,5 @@
 """The control plane's performance budgets, and their check against recorded results."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple

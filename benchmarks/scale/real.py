@@ -3,8 +3,6 @@
 Needs root.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

@@ -6,8 +6,6 @@ the first result. Network traffic is unchanged (a test compares trace digests wi
 memoisation), but CPU time and memory then describe the process, not the sum over the peers.
 """
 
-from __future__ import annotations
-
 import functools
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping

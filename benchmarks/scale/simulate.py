@@ -3,8 +3,6 @@
 An abstract model of the protocol would be cheaper, but would only measure the model.
 """
 
-from __future__ import annotations
-
 import resource
 import statistics
 import sys

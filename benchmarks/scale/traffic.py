@@ -1,7 +1,5 @@
 """Counts simulated traffic as sent on the wire, with IP, UDP and TCP headers and ACKs."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from attrs import define, field

@@ -1,7 +1,5 @@
 """The registry of tunnels to compare, by name."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -4,8 +4,6 @@ Unencrypted tunnels are omitted: they are several times faster and would compres
 the previous release, because the docs show only the current one, and the floor (an instrument).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from svg import COLOURS, build_document

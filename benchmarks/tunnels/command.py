@@ -1,7 +1,5 @@
 """The tunnels that a shell command starts on both hosts: custom ones, and the floor."""
 
-from __future__ import annotations
-
 import shlex
 import sys
 from pathlib import Path

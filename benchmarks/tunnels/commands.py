@@ -1,7 +1,5 @@
 """Runs load generators and servers on the testbed's hosts, and accounts the tunnel's CPU time."""
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 from collections.abc import Iterator

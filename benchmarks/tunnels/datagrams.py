@@ -10,8 +10,6 @@ iperf3 uses so much CPU time per datagram that it would be the bottleneck instea
 This is a standalone script that avoids slow imports.
 """
 
-from __future__ import annotations
-
 import socket
 import sys
 import time

@@ -6,8 +6,6 @@ It replaces netem, which many kernels lack. Unlike the lab's emulator, it keeps 
 and so forwards many Gb/s. It imports only the standard library, for a fast startup.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

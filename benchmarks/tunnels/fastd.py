@@ -1,7 +1,5 @@
 """The fastd tunnel."""
 
-from __future__ import annotations
-
 import re
 
 from meshnet.cli.lab.hosts import check_tools

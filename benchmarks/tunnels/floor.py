@@ -15,8 +15,6 @@ Each direction is a closure, so that a wake-up makes few calls and looks up no a
 reads the environment of `CommandTunnel`.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import select

@@ -1,7 +1,5 @@
 """The data path's performance budgets, each a ratio of two metrics from the same run."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The meshnet tunnel as shipped: `python -m meshnet.node` on each host, with a password."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import json

@@ -1,7 +1,5 @@
 """The Nebula tunnel."""
 
-from __future__ import annotations
-
 import json
 
 from meshnet.cli.lab.hosts import check_tools

@@ -1,7 +1,5 @@
 """Probes the kernel for Open vSwitch without meshnet's code, whose failure must skip nothing."""
 
-from __future__ import annotations
-
 import socket
 import struct
 

@@ -1,7 +1,5 @@
 """Locates and runs other programs, from PATH, `.venv/engines` or a custom build."""
 
-from __future__ import annotations
-
 import os
 import runpy
 import subprocess

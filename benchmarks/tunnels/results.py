@@ -6,8 +6,6 @@ Each item of ``rounds`` has the metrics of one turn, and the number of its ``rou
 each row that it measures, because only results of the same run are comparable.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import platform

@@ -4,8 +4,6 @@ In a round, each tunnel has one turn per row. The turns of a row are seconds apa
 the machine's speed largely cancels in their ratios.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

@@ -1,7 +1,5 @@
 """The rows of the comparison: each combines a traffic pattern with an underlay condition."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Searches for the highest packet rate that a tunnel sustains with acceptable loss."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The testbed: hosts on an underlay, on which one tunnel is set up and measured."""
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import json

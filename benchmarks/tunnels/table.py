@@ -1,7 +1,5 @@
 """Formats the results as one table of medians per row, with ratios to a baseline tunnel."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any
 

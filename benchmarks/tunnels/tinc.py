@@ -1,7 +1,5 @@
 """The tinc tunnel, versions 1.0 and 1.1."""
 
-from __future__ import annotations
-
 import re
 import signal
 from functools import partial

@@ -1,7 +1,5 @@
 """The interface that the benchmark requires of a tunnel."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from tunnels.site import Condition, Site

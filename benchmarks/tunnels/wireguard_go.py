@@ -1,7 +1,5 @@
 """The wireguard-go tunnel, a user-space implementation of WireGuard."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 

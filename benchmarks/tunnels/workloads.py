@@ -3,8 +3,6 @@
 Each function measures for ``seconds`` and returns metrics under the names listed in `rows.py`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import csv
 import re

@@ -1,7 +1,5 @@
 """Fixtures for the browser tests: one shared browser, and shared meshes for read-only tests."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from functools import cache

@@ -3,8 +3,6 @@
 cd tests && ../.venv/bin/python -m browser.screenshots
 """
 
-from __future__ import annotations
-
 import os
 import tempfile
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Accessibility of the page: keyboard, small screens, reduced motion and colour schemes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """The page with 40 hosts and 600 containers: search, list, groupings and a rollout."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """The page for a clustered Compose application on three hosts, at the size of a laptop's screen."""
 
-from __future__ import annotations
-
 from playwright.sync_api import expect
 
 from support import sample_meshes

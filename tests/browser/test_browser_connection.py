@@ -1,7 +1,5 @@
 """The page's connection to the server: outages, timeouts, rejection and reverse proxies."""
 
-from __future__ import annotations
-
 import json
 import re
 import socket

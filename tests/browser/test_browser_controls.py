@@ -1,7 +1,5 @@
 """The toolbar's controls, and how the headline works together with them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from urllib.parse import parse_qs, urlsplit

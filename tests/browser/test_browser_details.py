@@ -1,7 +1,5 @@
 """The details panel and the lists, on an application with one fault of each kind."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 

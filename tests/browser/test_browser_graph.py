@@ -1,7 +1,5 @@
 """The graph's geometry and labels, on seeded random applications with cycles and failures."""
 
-from __future__ import annotations
-
 import json
 import random
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The page with more than 150 hosts: it opens on the list, and search finds omitted items."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """The live view shows whether the mesh is locked, and the roles of its hosts."""
 
-from __future__ import annotations
-
 from playwright.sync_api import expect
 
 from support.browser import expect_details, rows

@@ -1,7 +1,5 @@
 """The live view describes Kubernetes pods."""
 
-from __future__ import annotations
-
 from playwright.sync_api import expect
 
 from meshnet.containers.labels import POD_NAMESPACE, POD_UID, POD_WORKLOAD

@@ -1,7 +1,5 @@
 """The page draws a subnet route as a box beside its gateway, with the addresses in use."""
 
-from __future__ import annotations
-
 import pytest
 from playwright.sync_api import expect
 

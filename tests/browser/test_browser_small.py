@@ -1,7 +1,5 @@
 """The page with a few hosts: summary, graph, legend and single-host onboarding."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 

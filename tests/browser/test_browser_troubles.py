@@ -1,7 +1,5 @@
 """The troubles banner and timeline playback."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Names, labels, images and troubles are untrusted. The page must render them as plain text."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 

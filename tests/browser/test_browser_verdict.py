@@ -1,7 +1,5 @@
 """What the page shows before any click: the verdict, faults before notes, and the grouping."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from itertools import pairwise

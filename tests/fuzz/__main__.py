@@ -7,8 +7,6 @@ The regular tests do not use atheris, which is 35 MB, runs only on x86-64 and is
 However, only coverage-guided fuzzing finds mutually consistent lengths, tags and sequence numbers.
 """
 
-from __future__ import annotations
-
 import argparse
 import subprocess
 import sys

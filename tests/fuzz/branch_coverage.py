@@ -5,8 +5,6 @@ other tests. Each parser is measured only while its own harness runs, so one har
 coverage for another's parser.
 """
 
-from __future__ import annotations
-
 import importlib
 import json
 import sys

@@ -3,8 +3,6 @@
 This needs a separate process because libFuzzer exits the process that it runs in.
 """
 
-from __future__ import annotations
-
 import shlex
 import sys
 

@@ -1,7 +1,5 @@
 """Loads fuzz harnesses and their corpora."""
 
-from __future__ import annotations
-
 import hashlib
 import importlib
 import pkgutil

@@ -5,8 +5,6 @@ decide what they sign, seal and request. Every input is a valid plan, because re
 return zeros.
 """
 
-from __future__ import annotations
-
 
 class Plan:
     """A reader of fuzzer input that never raises, like libFuzzer's `FuzzedDataProvider`."""

@@ -1,7 +1,5 @@
 """Tests each parser's invariant on its corpus and on mutations of the corpus."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import random

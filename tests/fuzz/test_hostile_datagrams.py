@@ -9,8 +9,6 @@ Unencrypted datagrams are either replays or come from another address. Those fro
 address are accepted by design, because that is what trusting a subnet means.
 """
 
-from __future__ import annotations
-
 import gc
 import ipaddress
 import random

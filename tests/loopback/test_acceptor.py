@@ -1,7 +1,5 @@
 """The acceptor empties the accept queue in batches, and survives a lack of file descriptors."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

@@ -1,7 +1,5 @@
 """A peer advertises the current addresses of a DNS name."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 

@@ -1,7 +1,5 @@
 """The shipped Prometheus rules are silent for a healthy node, and each fires on its fault."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

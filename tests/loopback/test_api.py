@@ -1,7 +1,5 @@
 """The local API: client calls, the socket's lifecycle and permissions, and malformed requests."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import socket

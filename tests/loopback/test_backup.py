@@ -1,7 +1,5 @@
 """`meshnet export` and `meshnet apply`, against nodes without a device."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -4,8 +4,6 @@ An update sets or removes a whole *group* of keys. Only a peer that has seen a g
 writes the next one, so each group has a linear history, along which a reader must move forwards.
 """
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 

@@ -1,7 +1,5 @@
 """Channels between meshes on loopback: replication, and durability before acknowledgement."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Installing, upgrading and removing the CNI plugin that brings its own interpreter."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

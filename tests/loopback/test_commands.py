@@ -1,7 +1,5 @@
 """Tests of the commands that control a node, and of the examples in their help."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """The shell completions complete file names, node options, and the names that a node knows."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import runpy

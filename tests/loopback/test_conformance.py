@@ -1,7 +1,5 @@
 """Conformance tests for the unprivileged implementations of the `meshnet.ports` interfaces."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

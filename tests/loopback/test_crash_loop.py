@@ -1,7 +1,5 @@
 """`meshnet status` reports a service that is down, or that keeps being killed and restarted."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

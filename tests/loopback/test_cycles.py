@@ -1,7 +1,5 @@
 """Starting and stopping meshes repeatedly leaks no descriptors, threads, tasks or memory."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import gc

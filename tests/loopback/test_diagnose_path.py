@@ -1,7 +1,5 @@
 """`meshnet diagnose` judges the path to a peer whose session starts on demand."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

@@ -1,7 +1,5 @@
 """The node's DNS feature with many names, and with a server that rebinds or fails to start."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

@@ -1,7 +1,5 @@
 """DNS forwarding over real sockets, with upstream servers that are dead, slow or misbehaving."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """Scopes, health and restarts in the library, the local API and the DNS listener."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import time

@@ -1,7 +1,5 @@
 """The DNS server of a node process: its lifecycle, commands, report and handling of bad input."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """The forwarder asks the servers that the host would ask, in the same order."""
 
-from __future__ import annotations
-
 import asyncio
 
 import dns.flags

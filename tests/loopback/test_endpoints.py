@@ -1,8 +1,6 @@
 """Hosts publish their local endpoints and proxy ARP/ND for remote ones whose host owns the
 address."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The event log rate-limits events that remote hosts can trigger, and counts what it suppresses."""
 
-from __future__ import annotations
-
 import logging
 
 import pytest

@@ -4,8 +4,6 @@
 over real links, and kill them with SIGKILL. The other examples run all peers in one process.
 """
 
-from __future__ import annotations
-
 import signal
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Every meshnet exception is provoked with real bytes, files or sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import re

@@ -1,7 +1,5 @@
 """`Mesh.hand_over_fast_path` between two meshes whose kernels are fakes."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 from unittest import mock

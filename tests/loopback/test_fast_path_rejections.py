@@ -1,7 +1,5 @@
 """Which senders of rejected tunnel frames a mesh reports. The kernels are fakes."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -1,7 +1,5 @@
 """A feature's helper process can call the node's API and exits with the node."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 from functools import partial

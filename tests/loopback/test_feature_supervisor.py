@@ -1,7 +1,5 @@
 """A failure in any phase of a feature affects neither the node nor other features."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

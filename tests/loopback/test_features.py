@@ -1,7 +1,5 @@
 """Tests that one file can add a complete feature to a node, and that its failures are contained."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

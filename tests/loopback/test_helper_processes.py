@@ -1,7 +1,5 @@
 """`HelperProcess` starts, restarts and stops real programs, and never leaves orphans."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

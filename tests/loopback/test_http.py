@@ -1,7 +1,5 @@
 """The HTTP server bounds its resources and stays responsive with slow or malformed clients."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

@@ -1,7 +1,5 @@
 """IPAM across hosts: allocations stay unique through restarts, partitions and peer removal."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager

@@ -1,7 +1,5 @@
 """The journal on a real file system: crashes, torn writes, corruption and I/O errors."""
 
-from __future__ import annotations
-
 import errno
 import os
 import subprocess

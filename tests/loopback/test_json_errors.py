@@ -1,7 +1,5 @@
 """With --json, a failing command prints one JSON value: its result, or else the error."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """On other kernel versions, nodes deliver all frames using the offloads that are available."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import itertools

@@ -1,7 +1,5 @@
 """Tests where the pod's bootstrap takes the key and the range from."""
 
-from __future__ import annotations
-
 import base64
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Tests that real meshes follow a mock cluster: its key, its Nodes and its ranges."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

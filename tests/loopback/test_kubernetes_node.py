@@ -1,7 +1,5 @@
 """A node with its API helper process against the mock API server: pods, Events and health."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

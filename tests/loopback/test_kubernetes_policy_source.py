@@ -1,7 +1,5 @@
 """The cluster's facts and the admission of pods, with the API helper and the mock API server."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

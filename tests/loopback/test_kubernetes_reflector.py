@@ -3,8 +3,6 @@
 The tests call `Reflector.run_once` themselves, so they never wait for its backoff.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """The live view's inventory lists a cluster's Services, through the real API helper process."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from functools import partial

@@ -1,7 +1,5 @@
 """A peer stays responsive while it synchronises 100,000 entries on joining."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """Runs the code examples in docs/guides/library.md and docs/internals/state.md."""
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import re

@@ -1,7 +1,5 @@
 """A peer that floods its link does not monopolise the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

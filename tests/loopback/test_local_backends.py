@@ -1,7 +1,5 @@
 """A peer selects, checks and drains its own containers, and keeps the services they declare."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import socketserver

@@ -1,7 +1,5 @@
 """`LoopGuard` detects routes via the overlay without sending a packet."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

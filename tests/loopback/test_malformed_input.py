@@ -1,7 +1,5 @@
 """Malformed input on the TCP and UDP ports is rejected with a reason and does not affect peers."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import socket

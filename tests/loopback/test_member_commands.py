@@ -1,7 +1,5 @@
 """Tests of `meshnet lock`, `invite`, `members`, `evict` and `promote`, and of their routes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """The public behaviour of `Mesh` over real sockets on loopback."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import time

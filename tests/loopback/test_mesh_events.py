@@ -1,7 +1,5 @@
 """`Mesh.events`, `Mesh.start` and `Mesh.stop` over real sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections.abc import AsyncIterator, Awaitable, Callable

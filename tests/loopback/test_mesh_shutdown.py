@@ -1,8 +1,6 @@
 """Cancellation during the start-up or shutdown of a mesh, and calls that are pending when it
 stops."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

@@ -1,7 +1,5 @@
 """A mesh loads its persisted state in a thread and reports recovery from a torn write."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

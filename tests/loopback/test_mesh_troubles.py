@@ -1,7 +1,5 @@
 """`Mesh.troubles`: troubles from features and applications appear in the report with their age."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Messaging through `Mesh.send` and `Mesh.read`: topics, backpressure and delivery errors."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

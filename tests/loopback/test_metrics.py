@@ -1,8 +1,6 @@
 """The Prometheus exposition is valid, and every counter is incremented by the event that it
 counts."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

@@ -1,7 +1,5 @@
 """`Names`: adding names, and resolving those of hosts, endpoints and other applications."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 from ipaddress import ip_address, ip_interface

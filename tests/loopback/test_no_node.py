@@ -1,7 +1,5 @@
 """If no node responds, the client's error explains how to start one or where one is running."""
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

@@ -1,7 +1,5 @@
 """`meshnet node` becomes the daemon."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """A node process survives descriptor exhaustion, invalid configuration and rapid reloads."""
 
-from __future__ import annotations
-
 import contextlib
 import resource
 import signal

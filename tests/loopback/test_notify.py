@@ -1,7 +1,5 @@
 """sd_notify messages to the service manager, received on a socket like systemd's."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import signal

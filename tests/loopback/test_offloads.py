@@ -1,7 +1,5 @@
 """Meshes with segmentation offloads deliver every byte, even when an offload fails."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import itertools

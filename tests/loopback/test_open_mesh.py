@@ -1,7 +1,5 @@
 """A peer without a secret listens only on loopback, unless it has `open`."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 from unittest import mock

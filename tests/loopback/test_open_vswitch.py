@@ -3,8 +3,6 @@
 The tests use the dummy datapath and check each packet's verdict with `ofproto/trace`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import select

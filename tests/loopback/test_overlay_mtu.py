@@ -1,7 +1,5 @@
 """The choice of a new mesh's overlay MTU, its stored formats, and its agreement in a cluster."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from ipaddress import ip_interface

@@ -1,8 +1,6 @@
 """A node reports overload for a high drop rate, but not for the losses of TCP congestion
 control."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

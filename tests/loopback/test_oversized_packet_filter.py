@@ -1,7 +1,5 @@
 """The fast path's BPF filter for oversized packets, run by the kernel on a socket."""
 
-from __future__ import annotations
-
 import ctypes
 import socket
 import struct

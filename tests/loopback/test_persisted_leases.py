@@ -1,7 +1,5 @@
 """The time for which a peer has been unreachable is persisted across restarts."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -1,7 +1,5 @@
 """Targets added at run time are persisted and dialled after a restart, until they are forgotten."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Input validation in the CNI and netavark plugins, and the files that install them."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

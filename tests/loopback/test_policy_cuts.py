@@ -1,7 +1,5 @@
 """A change of the policies lists the open connections that it cuts, and the commands ask first."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """`--host` also works for the commands whose routes stream their JSON."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

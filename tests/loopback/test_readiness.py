@@ -1,7 +1,5 @@
 """A feature delays the node's readiness, but never for ever."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

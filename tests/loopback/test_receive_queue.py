@@ -1,7 +1,5 @@
 """A starved reader drops its backlog once and shrinks its buffer; a stalled one loses nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import select

@@ -1,7 +1,5 @@
 """Reloading settings on a running peer, including password rotation without frame loss."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import stat

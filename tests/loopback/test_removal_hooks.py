@@ -1,7 +1,5 @@
 """Hooks that run before a peer is removed, and before the local peer leaves permanently."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -1,7 +1,5 @@
 """Writes before the initial sync, waiting for replication, and the handover at shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

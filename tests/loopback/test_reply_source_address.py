@@ -1,7 +1,5 @@
 """A multihomed host replies from the local address at which it was contacted."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Iterator

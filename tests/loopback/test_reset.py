@@ -1,7 +1,5 @@
 """`meshnet reset` with a running node, a killed node and no node."""
 
-from __future__ import annotations
-
 import signal
 import stat
 import subprocess

@@ -1,7 +1,5 @@
 """Host name resolution: non-blocking lookups, timeouts, address rotation and error messages."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """Secret and configuration files are read alike in all common encodings and line endings."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Callable

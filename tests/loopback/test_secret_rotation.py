@@ -1,7 +1,5 @@
 """`meshnet status` tells the steps of a password rotation apart, without a fingerprint."""
 
-from __future__ import annotations
-
 import base64
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that the limits, option names and file modes in docs/security.md match the code."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import stat

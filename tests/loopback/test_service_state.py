@@ -1,7 +1,5 @@
 """Stored services stay readable, and the library's documented example runs."""
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import shutil

@@ -1,7 +1,5 @@
 """A node whose IPAM is disabled, in a mesh that has services."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import ExitStack
 

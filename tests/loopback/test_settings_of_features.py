@@ -1,7 +1,5 @@
 """A setting that a feature declares is available from every source, with no further code."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """`Mesh.map`: its codecs, its watch, when it opens, and what happens to its writes at a stop."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

@@ -1,7 +1,5 @@
 """Peers that know only one DNS name, which has the addresses of all of them, form one mesh."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import socket

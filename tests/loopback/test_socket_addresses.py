@@ -1,7 +1,5 @@
 """Conversion between endpoints and socket addresses, which preserves link-local zones."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

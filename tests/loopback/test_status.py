@@ -1,7 +1,5 @@
 """Tests of `--status-addr` and `--metrics`, as an unauthenticated TCP client sees them."""
 
-from __future__ import annotations
-
 import asyncio
 import http.client
 import json

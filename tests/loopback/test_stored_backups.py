@@ -1,7 +1,5 @@
 """The spare key, ownership backup and target notes that commit 6168c48d wrote stay readable."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

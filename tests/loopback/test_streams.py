@@ -1,7 +1,5 @@
 """Server-sent event streams: resumption, resync, and isolation from slow clients."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

@@ -1,7 +1,5 @@
 """Tags, `Mesh.peers` and `Mesh.publish`."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 

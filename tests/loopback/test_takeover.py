@@ -1,7 +1,5 @@
 """``--take-over`` between node processes without a TAP device, including its failures."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Meshes negotiate trains over real sockets, and deliver every byte to any kind of device."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

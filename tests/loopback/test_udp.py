@@ -1,8 +1,6 @@
 """`UdpSocket` preserves the boundaries and sources of datagrams with every combination of
 offloads."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import select

@@ -1,7 +1,5 @@
 """A running mesh recovers from address changes, route changes and suspension of its host."""
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import logging

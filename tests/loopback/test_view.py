@@ -1,7 +1,5 @@
 """`meshnet view` and ``--view`` with real nodes: access control, streaming and subscriptions."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -3,8 +3,6 @@
 The RTT and the request rate follow these counts (docs/internals/code-map.md).
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections import Counter

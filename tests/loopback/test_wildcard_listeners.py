@@ -1,7 +1,5 @@
 """Peers with a wildcard listener advertise an address, so that they survive their first peer."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

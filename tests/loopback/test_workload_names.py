@@ -1,7 +1,5 @@
 """The commands agree on the workloads that a text names."""
 
-from __future__ import annotations
-
 import json
 from ipaddress import ip_address
 

@@ -1,7 +1,5 @@
 """The API reference (`make docs`) has what the pages show, and describes each name."""
 
-from __future__ import annotations
-
 import importlib
 import inspect
 import os

@@ -1,7 +1,5 @@
 """Tests that the files, methods and packages that the pages for contributors name exist."""
 
-from __future__ import annotations
-
 import ast
 import re
 

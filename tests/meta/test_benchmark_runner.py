@@ -1,7 +1,5 @@
 """`pytest benchmarks/` omits the long benchmarks, shows throughput, and reports missed targets."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Tests that the generated tables in docs/ are up to date."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """If a program that some tests need cannot be downloaded, the set-up warns and continues."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

@@ -4,8 +4,6 @@
 parameters are compared with the full set, so a new member fails here until it has a case.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import inspect
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Every example starts its peers with a secret that is not in its text, or on loopback."""
 
-from __future__ import annotations
-
 import ast
 import re
 import textwrap

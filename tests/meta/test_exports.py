@@ -1,7 +1,5 @@
 """Users, type checkers and `dir()` see the same lazily loaded public names."""
 
-from __future__ import annotations
-
 import ast
 import importlib
 import subprocess

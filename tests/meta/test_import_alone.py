@@ -1,7 +1,5 @@
 """Every module can be imported first, so no import depends on the import order."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

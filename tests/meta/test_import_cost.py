@@ -1,7 +1,5 @@
 """The node, the client and the plugins import only what they need, to save memory and time."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Checks that every relative Markdown link points to an existing file and heading."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

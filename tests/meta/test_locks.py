@@ -1,7 +1,5 @@
 """The lock files satisfy pyproject.toml, pin every distribution by hash, and name no index."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 

@@ -1,7 +1,5 @@
 """The manual's site (`make docs`) builds strictly, and the pages' commands also suit zsh."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

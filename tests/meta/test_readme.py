@@ -1,7 +1,5 @@
 """Checks that the README's commands and example work, and that the index lists every page."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Tests that docs/reference/requirements.md agrees with the table of kernel features."""
 
-from __future__ import annotations
-
 import re
 
 from meshnet.linux import kernel

@@ -1,7 +1,5 @@
 """Tests that docs/reference/troubles.md covers every trouble, explain cause and log warning."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

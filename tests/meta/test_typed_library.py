@@ -1,7 +1,5 @@
 """A type checker infers precise types in a program that uses the library."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

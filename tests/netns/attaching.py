@@ -1,7 +1,5 @@
 """`Site`, the builder of test hosts, their nodes, and the network namespaces to attach to them."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 from pathlib import Path

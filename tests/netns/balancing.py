@@ -1,7 +1,5 @@
 """A mesh with clients and backends, for tests of the balancer with real packets."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 

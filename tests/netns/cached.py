@@ -1,7 +1,5 @@
 """Connections between containers that a test drives into the flow cache."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

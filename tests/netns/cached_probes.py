@@ -1,7 +1,5 @@
 """Puts the flows that a policy test judges into the flow cache."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Real cgroups for the processes of a test, on cgroup v1 or v2."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Runs examples/compose with the real Compose and servers, without a registry."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

@@ -4,8 +4,6 @@ Each fault is a context manager that repairs it on exit. It yields the Unix time
 began, or an earlier one. The command that plants a fault may return much later.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -5,8 +5,6 @@ Run it as root:
     cd tests && ../.venv/bin/python -m netns.compose_screenshots DIRECTORY [FAULT]...
 """
 
-from __future__ import annotations
-
 import sys
 import tempfile
 from pathlib import Path

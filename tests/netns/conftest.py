@@ -1,7 +1,5 @@
 """The `netns` marker, the tier's skip conditions, and shared fixtures."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Containers as a runtime creates them: a namespace with a veth pair to the host's bridge."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 

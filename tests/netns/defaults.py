@@ -4,8 +4,6 @@ The `netns` tier subclasses them for the user-space path, and the `vm` tier for 
 encrypted fast path. The tests of a class share one `Deployment`, and run in order.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import tempfile

@@ -1,7 +1,5 @@
 """A host that uses many kernel features at once, for tests in which some of them are missing."""
 
-from __future__ import annotations
-
 import json
 import shutil
 

@@ -4,8 +4,6 @@ The `netns` tier subclasses them for the user-space path, and the `vm` tier for 
 path. They need a class-scoped fixture `lab` with a `Deployment`, whose rules they replace.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 import time

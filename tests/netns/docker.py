@@ -1,7 +1,5 @@
 """A real dockerd on a lab host, with its rules and bridges confined to that namespace."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

@@ -6,8 +6,6 @@ with DockerCluster(directory) as cluster:
         ...
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import shlex

@@ -1,7 +1,5 @@
 """A host that runs Docker, podman and containerd, and a test image for them."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

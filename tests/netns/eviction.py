@@ -1,7 +1,5 @@
 """A locked mesh whose last host ignores its eviction, and the traffic that judges the eviction."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

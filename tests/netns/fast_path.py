@@ -4,8 +4,6 @@ The `netns` tier subclasses them for the host's kernel, and the `uml` tier for a
 Open vSwitch and ESP.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

@@ -1,7 +1,5 @@
 """The real ufw and firewalld, confined to a test host, and helpers that test a firewall."""
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 import threading

@@ -1,7 +1,5 @@
 """Checks the fast path of a host whose session does not use the route's source address."""
 
-from __future__ import annotations
-
 from meshnet.cli.lab.hosts import Underlay
 from meshnet.cli.lab.mesh import LabMesh
 from meshnet.ids import join_host_port

@@ -1,7 +1,5 @@
 """The frames that bypass an address-based policy, or that pose as another container."""
 
-from __future__ import annotations
-
 import json
 import struct
 from ipaddress import ip_address, ip_interface

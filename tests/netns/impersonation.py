@@ -5,8 +5,6 @@
 The policy admits only the containers of `app` to `db`, and leaves `bystander` open.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

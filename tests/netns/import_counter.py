@@ -1,7 +1,5 @@
 """A feature that reports the most modules that a ready node has imported without yielding."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys

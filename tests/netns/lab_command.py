@@ -1,7 +1,5 @@
 """Runs `meshnet lab run` in the background, for tests that control it through `meshnet lab`."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """Multicast sockets in namespaces, and queries of a node's group table."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import select

@@ -1,7 +1,5 @@
 """Containers with a private resolv.conf, and the resolvers and servers for the DNS tests."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

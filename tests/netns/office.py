@@ -1,7 +1,5 @@
 """An office LAN behind gateway hosts, with a server that has no route back to the overlay."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

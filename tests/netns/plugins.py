@@ -1,7 +1,5 @@
 """Runs `meshnet-cni` and `meshnet-netavark` as container runtimes do."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Pods as a container runtime attaches them, through the add-on's plugin in an empty root."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from pathlib import Path

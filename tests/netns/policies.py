@@ -7,8 +7,6 @@
 `netns.probes` probes the connections.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from meshnet.cli.lab.hosts import UNDERLAY_IPV4

@@ -6,8 +6,6 @@
 The prober opens the servers' sockets itself. SCTP uses raw packets, as a kernel may lack it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import itertools

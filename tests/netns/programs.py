@@ -1,7 +1,5 @@
 """Runs programs that join the overlay, as an ordinary user with a private mount namespace."""
 
-from __future__ import annotations
-
 import contextlib
 import shlex
 import subprocess

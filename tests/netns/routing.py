@@ -1,7 +1,5 @@
 """Helpers for tests in which a host routes between the overlay and its other networks."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 

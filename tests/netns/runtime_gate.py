@@ -1,7 +1,5 @@
 """A proxy for a runtime's API socket that holds requests, as a busy or starting runtime does."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import select

@@ -5,8 +5,6 @@ with Backend(container, "web-1"), HttpLoad(client, vip) as load:
 assert not load.failures
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import selectors

@@ -8,8 +8,6 @@ The test's process holds both ends of each connection. A client or a server is a
 ``pid`` of a process in its network namespace, so the fixture works with any kind of host.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

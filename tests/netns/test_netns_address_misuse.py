@@ -1,7 +1,5 @@
 """Unguarded containers that use another endpoint's address, and addresses that fail over."""
 
-from __future__ import annotations
-
 import time
 from ipaddress import ip_address
 

@@ -1,7 +1,5 @@
 """The admission of attachments, observed through a feature that stands in for network policy."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.errors import ApiError

@@ -1,7 +1,5 @@
 """A node advertises its underlay address early, so that peers can refer newcomers to it."""
 
-from __future__ import annotations
-
 from meshnet.cli.lab.hosts import Underlay
 from netns.attaching import Site
 

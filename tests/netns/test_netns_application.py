@@ -1,7 +1,5 @@
 """Traefik, etcd, Redis Sentinel, PostgreSQL, Prometheus and Alertmanager on three Docker hosts."""
 
-from __future__ import annotations
-
 import operator
 
 import pytest

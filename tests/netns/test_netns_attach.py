@@ -1,7 +1,5 @@
 """`meshnet attach` and `detach`: container configuration, egress and cleanup."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest

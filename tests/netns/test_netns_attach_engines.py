@@ -1,7 +1,5 @@
 """Attaching real Docker and podman containers by name and by id."""
 
-from __future__ import annotations
-
 import re
 import shutil
 

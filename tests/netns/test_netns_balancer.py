@@ -1,7 +1,5 @@
 """Real packets reach a service's backends from containers, from hosts and from outside."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import signal

@@ -1,7 +1,5 @@
 """Connections to a service continue, move or end as its backends, hosts and rules change."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

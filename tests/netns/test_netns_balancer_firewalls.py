@@ -1,7 +1,5 @@
 """Services work beside another firewall, once it has the rules that the node asks for."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.cli.lab.hosts import Underlay

@@ -1,7 +1,5 @@
 """A restarted node keeps what the balancer's rules need, even if the feature starts slowly."""
 
-from __future__ import annotations
-
 from netns.balancing import create_service, open_stream, start_backend, start_hosts
 from netns.policies import attach_labelled
 from netns.services import TIMEOUT_S, query_stream, query_tcp

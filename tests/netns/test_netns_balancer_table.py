@@ -1,7 +1,5 @@
 """The balancer's table translates every packet while its backends change."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import sys

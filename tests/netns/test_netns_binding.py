@@ -1,7 +1,5 @@
 """In a locked mesh with a policy, a member that lies cannot use the addresses of another host."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from functools import partial

@@ -1,7 +1,5 @@
 """The TAP device on a Linux bridge: container connectivity, and cleanup of the host."""
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import json

@@ -1,7 +1,5 @@
 """`HostFirewall` enables br_netfilter for one bridge while needed, and leaves the rest as it is."""
 
-from __future__ import annotations
-
 import contextlib
 import select
 import shutil

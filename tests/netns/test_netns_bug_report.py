@@ -1,7 +1,5 @@
 """`meshnet report --bundle` describes a real node, and contains none of its secrets."""
 
-from __future__ import annotations
-
 import base64
 import io
 import json

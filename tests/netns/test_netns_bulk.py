@@ -1,7 +1,5 @@
 """Bidirectional bulk transfers during rekeying, under loss and while another peer is stopped."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """A channel on a full 1 MiB tmpfs rejects writes, keeps its data and recovers."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The `meshnet` commands, run as subprocesses against live nodes."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The tunnel benchmark measures, rejects mislabelled results, and cleans up after itself."""
 
-from __future__ import annotations
-
 import json
 import os
 import secrets

@@ -4,8 +4,6 @@ Each container looks up every name. The answers are translated into containers, 
 except for the differences that docs/guides/dns.md lists.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import time

@@ -1,7 +1,5 @@
 """Measuring a container in real namespaces and cgroups. tests/uml/ repeats this on cgroup v2."""
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 import time

@@ -1,7 +1,5 @@
 """Egress NAT and published ports, and the upkeep of their rules, sysctls and conntrack entries."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import time

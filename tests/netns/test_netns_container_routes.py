@@ -1,7 +1,5 @@
 """Multicast and mesh traffic use the mesh interface, wherever the default route leads."""
 
-from __future__ import annotations
-
 import itertools
 import socket
 import struct

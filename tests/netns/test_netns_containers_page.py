@@ -1,7 +1,5 @@
 """Runs the commands of docs/guides/containers.md verbatim on two hosts."""
 
-from __future__ import annotations
-
 import re
 
 from netns.bare_host import COMMAND, parse_join_commands

@@ -1,7 +1,5 @@
 """Every query of the Grafana dashboard returns data from a Prometheus that scrapes two nodes."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

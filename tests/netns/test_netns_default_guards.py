@@ -1,7 +1,5 @@
 """Without a policy, a container cannot claim another's address, and honest uses need no setting."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """A missing part of nftables disables only what needs it, and `meshnet check-host` finds it."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import signal

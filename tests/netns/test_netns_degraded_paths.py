@@ -1,7 +1,5 @@
 """Real TCP streams over degraded and congested UDP paths, and the remedy --force-tcp."""
 
-from __future__ import annotations
-
 import contextlib
 
 import pytest

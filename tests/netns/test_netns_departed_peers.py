@@ -1,7 +1,5 @@
 """A configured peer that has left the mesh or was forgotten raises no alarm, across restarts."""
 
-from __future__ import annotations
-
 from meshnet.cli.lab.hosts import Underlay
 from meshnet.client import Client
 from netns.attaching import Host, Site

@@ -1,7 +1,5 @@
 """Another process detaches or renames the node's devices, or removes their addresses."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The DNS address that is the same on every host, and look-ups while the local node is down."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import socket

@@ -1,7 +1,5 @@
 """DNS in containers of a real dockerd, through its embedded resolver."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from ipaddress import ip_address, ip_network
 

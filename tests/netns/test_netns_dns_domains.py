@@ -1,7 +1,5 @@
 """An office's names resolve through a subnet route, for containers, programs and hosts."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.cli.lab.hosts import Underlay, terminate

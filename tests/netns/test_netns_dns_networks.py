@@ -1,7 +1,5 @@
 """Names on the networks `live` and `test` of each runtime, after an upgrade of their host."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.cli.lab.hosts import terminate

@@ -1,7 +1,5 @@
 """A database on a private network of Docker or podman, beside another project's on the mesh."""
 
-from __future__ import annotations
-
 import pytest
 
 from netns.attaching import Site

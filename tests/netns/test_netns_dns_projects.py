@@ -1,7 +1,5 @@
 """Two Compose projects with the same service names on one network of a real dockerd."""
 
-from __future__ import annotations
-
 import pytest
 
 from netns.bare_host import COMMAND

@@ -1,7 +1,5 @@
 """The DNS server's sockets across a restart of the installed service, under a real systemd."""
 
-from __future__ import annotations
-
 import dns.message
 import pytest
 

@@ -1,7 +1,5 @@
 """The Docker driver after the node or Docker loses state. The tests emulate dockerd and its API."""
 
-from __future__ import annotations
-
 import json
 import socketserver
 import subprocess

@@ -1,7 +1,5 @@
 """Runs the examples in the help of the lab's commands, which need a TAP device."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path

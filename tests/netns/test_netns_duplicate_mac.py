@@ -1,7 +1,5 @@
 """A MAC address on the bridges of two hosts is reported, although meshnet attached neither port."""
 
-from __future__ import annotations
-
 from meshnet.cli.lab.mesh import LabMesh
 from netns.containers import container
 from netns.tools import get_report, wait_until

@@ -3,8 +3,6 @@
 The tests share their state and must run in order.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from concurrent.futures import ThreadPoolExecutor

@@ -3,8 +3,6 @@
 test_netns_features_alone.py covers what one feature would hide by supplying another's state.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import socket

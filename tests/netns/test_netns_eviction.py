@@ -1,7 +1,5 @@
 """An evicted host that ignores the record exchanges no frame with a member, and cannot return."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 from functools import partial

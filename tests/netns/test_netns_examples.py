@@ -1,7 +1,5 @@
 """The TAP example, run in its own network namespace."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from support.examples import EXAMPLES, broken_copy, run_example

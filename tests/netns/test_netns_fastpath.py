@@ -1,7 +1,5 @@
 """The fast path on the host's kernel: VXLAN, and Open vSwitch with its userspace datapath."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import re

@@ -3,8 +3,6 @@
 Beside other features, a feature may depend on a channel that only another one opens.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.cli.lab.impairments import Impairments

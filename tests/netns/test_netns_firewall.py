@@ -1,7 +1,5 @@
 """The node detects what another firewall drops, and the command that it prints ends that."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import time

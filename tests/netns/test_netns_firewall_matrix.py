@@ -5,8 +5,6 @@ remote container -- host 2 --+-- host 1 (firewall) --+-- local container
 internet -- LAN neighbour ---+                       +-- second network
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 import shlex

@@ -4,8 +4,6 @@ Each host has three containers: a backend, a client that the policy allows, and 
 Both clients send requests to the VIP for as long as their host lives.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import time

@@ -1,7 +1,5 @@
 """The eBPF flow cache forwards established flows, and never changes what passes."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

@@ -1,7 +1,5 @@
 """A full 1 MiB tmpfs causes a one-line error and leaves the existing state intact."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

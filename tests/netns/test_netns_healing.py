@@ -1,7 +1,5 @@
 """The mesh recovers within 3 s of a node's restart, and a graceful stop leaves nothing behind."""
 
-from __future__ import annotations
-
 import signal
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A host's limits: ports that its processes listen on, and the number of bridge ports."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shutil

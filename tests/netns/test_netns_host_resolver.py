@@ -1,7 +1,5 @@
 """Mesh DNS and the host's resolver: resolv.conf files, and a real systemd-resolved."""
 
-from __future__ import annotations
-
 from ipaddress import ip_interface
 
 import pytest

@@ -4,8 +4,6 @@ The simulated attacker is on the lab's underlay hub, where it can reach every ho
 traffic.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

@@ -1,7 +1,5 @@
 """Commands that are encoded for netlink give the same kernel state as a run of `nft`."""
 
-from __future__ import annotations
-
 import contextlib
 from itertools import product
 

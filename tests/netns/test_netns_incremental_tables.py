@@ -1,7 +1,5 @@
 """`ModelWriter` keeps a real kernel equal to a table's model, whatever other processes do."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import random

@@ -1,7 +1,5 @@
 """The boundary between the overlay and a host's other networks."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """`meshnet install` prints the password only when asked for it, and shows firewall troubles."""
 
-from __future__ import annotations
-
 import json
 
 from netns.bare_host import COMMAND, parse_join_commands

@@ -1,7 +1,5 @@
 """A pod is isolated when CNI ADD returns, whatever the state of the API server and of the node."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """The `meshnet lab` commands find a running lab, and inject and repair faults in it."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

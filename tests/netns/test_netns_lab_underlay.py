@@ -1,8 +1,6 @@
 """Real packets observe the lab underlay's configured loss, delay, rate limit, partitions and
 NAT."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Programs that compose `meshnet.tap`, a mesh and a fast path, without a node."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import subprocess

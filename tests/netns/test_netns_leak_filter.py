@@ -1,7 +1,5 @@
 """The leak filter's rules and their removal. The `vm` tier tests them on a kernel with ESP."""
 
-from __future__ import annotations
-
 import struct
 from functools import partial
 

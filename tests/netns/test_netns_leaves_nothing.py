@@ -5,8 +5,6 @@ An environment variable marks every process that the lab starts. Other labs can 
 concurrently.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

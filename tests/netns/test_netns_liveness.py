@@ -4,8 +4,6 @@ The limits are the protocol's deadlines: a failure is detected 1 s after the fir
 packet, and routes converge within another 0.2 s.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Real nodes migrate from a password to a locked mesh, and programs join one with a token."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import time

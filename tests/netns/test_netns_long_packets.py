@@ -3,8 +3,6 @@
 One container is attached to a bridge that the node created, the other to an existing bridge.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

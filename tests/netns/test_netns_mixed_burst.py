@@ -1,7 +1,5 @@
 """Many nodes of this release and of the previous one start together."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Hosts with multiple underlay addresses, and link-local addresses with zones."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from pathlib import Path

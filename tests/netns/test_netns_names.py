@@ -1,7 +1,5 @@
 """DNS resolution in containers, with dig, musl and glibc."""
 
-from __future__ import annotations
-
 from collections import Counter
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """The host's kernel accepts the ARP/ND proxy replies configured with `Mesh.set_neighbours`."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

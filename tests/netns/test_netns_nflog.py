@@ -1,7 +1,5 @@
 """An NFLOG socket counts an overflow, and ends with the samples that directly preceded it."""
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 from functools import partial

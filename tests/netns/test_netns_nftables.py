@@ -1,7 +1,5 @@
 """nftables transactions that the kernel rejects."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 

@@ -1,7 +1,5 @@
 """The probe with which the Kubernetes add-on finds the Nodes whose meshnet node listens."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import select

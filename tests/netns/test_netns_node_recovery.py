@@ -1,7 +1,5 @@
 """A node's start: damaged state files, readiness, and the error of a start that fails."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

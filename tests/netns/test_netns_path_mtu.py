@@ -4,8 +4,6 @@ The hosts' devices have an MTU of 9000. The tests set the path MTU on the hub's 
 larger packets silently, as a switch or a broken tunnel does.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import time

@@ -1,7 +1,5 @@
 """The settings of CNI and podman networks take effect in the container, or cause a warning."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """`meshnet-cni` and `meshnet-netavark`, invoked as container runtimes invoke them."""
 
-from __future__ import annotations
-
 import json
 import signal
 import socket

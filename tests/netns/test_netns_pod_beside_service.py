@@ -1,7 +1,5 @@
 """The add-on's pod on a host whose node was set up by `meshnet install`, under a real systemd."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

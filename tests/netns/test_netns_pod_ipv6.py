@@ -1,7 +1,5 @@
 """Pods with an IPv6 range: their addresses, egress NAT, host ports and Services."""
 
-from __future__ import annotations
-
 import contextlib
 from ipaddress import ip_address, ip_network
 

@@ -1,7 +1,5 @@
 """The host side of the Kubernetes add-on: its CNI plugin, and its rules beside a service proxy."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import signal

@@ -8,8 +8,6 @@ Besides new connections, the prober keeps sending forbidden UDP flows, which the
 end's host may hold. Allowed connections stay open and cached throughout.
 """
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """Traffic that a policy must not break, the log of refusals, and the rules of an earlier run."""
 
-from __future__ import annotations
-
 import contextlib
 import select
 import socket

@@ -1,7 +1,5 @@
 """The policy holds when its prerequisites, rules or processes fail, and leaves nothing behind."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Beside another firewall, the first policy refuses only what it should, and blames no firewall."""
 
-from __future__ import annotations
-
 import itertools
 import shutil
 import time

@@ -3,8 +3,6 @@
 The flows whose addresses a forged frame has are in the flow cache when the frame is sent.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

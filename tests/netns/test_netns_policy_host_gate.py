@@ -1,7 +1,5 @@
 """A host takes no traffic from the overlay until, and unless, it enforces the policies on it."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 import threading

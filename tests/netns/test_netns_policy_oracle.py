@@ -6,8 +6,6 @@ table. The Nodes' addresses are on the underlay, so a node reaches a pod from an
 Each case also judges flows that the flow cache has forwarded under the preceding case.
 """
 
-from __future__ import annotations
-
 import itertools
 from random import Random
 

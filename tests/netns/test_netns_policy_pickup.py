@@ -1,7 +1,5 @@
 """Policies and the packets that are no first packet of a unicast connection."""
 
-from __future__ import annotations
-
 import os
 import select
 import signal

@@ -1,7 +1,5 @@
 """Network policy for real Docker and podman containers: late labels and second interfaces."""
 
-from __future__ import annotations
-
 import json
 import socket
 import tomllib

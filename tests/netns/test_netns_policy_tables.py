@@ -1,7 +1,5 @@
 """The kernel accepts every incremental change of the policy's tables, and matches the model."""
 
-from __future__ import annotations
-
 import contextlib
 from random import Random
 

@@ -1,7 +1,5 @@
 """`meshnet.join` and `meshnet run`, for a user other than root, beside real nodes."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import pty

@@ -3,8 +3,6 @@
 The hosts are in 192.0.2.0/24. The third is a router, which holds the addresses in the range.
 """
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A world-readable secret file on a read-only mount, in a private mount namespace."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Startup and connection failures: each gives a one-line error and leaks no resources."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

@@ -1,7 +1,5 @@
 """Pings resume within two seconds after a host roams, a NAT rebinds, or a node is suspended."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import time

@@ -1,7 +1,5 @@
 """Key rotation on running nodes loses no packets, and an invalid reload changes nothing."""
 
-from __future__ import annotations
-
 import base64
 import os
 import re

@@ -1,7 +1,5 @@
 """The guide's commands on installed hosts, with Docker's and podman's containers as clients."""
 
-from __future__ import annotations
-
 import re
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Data sent through the overlay never appears in plaintext on the underlay."""
 
-from __future__ import annotations
-
 import os
 import socket
 import struct

@@ -1,7 +1,5 @@
 """Relayed data never appears in plaintext on any underlay segment of a line of five hosts."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 

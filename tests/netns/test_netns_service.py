@@ -1,7 +1,5 @@
 """The service that `meshnet install` sets up, under a real systemd with its unit's sandboxing."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Real Docker and podman containers as backends: labels, checks, signals, drain and restarts."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """The node checks a backend that has only IPv6, and one in a subnet without a host address."""
 
-from __future__ import annotations
-
 import pytest
 
 from netns.policies import attach_labelled, post_policy, wait_in_force

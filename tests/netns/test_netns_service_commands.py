@@ -1,7 +1,5 @@
 """The reports of the service and policy routes agree with real nodes and packets."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

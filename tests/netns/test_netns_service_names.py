@@ -1,7 +1,5 @@
 """A service in the DNS servers of real nodes, in `meshnet ps` and in the live view."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """A service on three Docker hosts under HTTP load, while its replicas are replaced or fail."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

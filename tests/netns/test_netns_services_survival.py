@@ -3,8 +3,6 @@
 The tests share three hosts. Each has a client, and a backend named after the host's number.
 """
 
-from __future__ import annotations
-
 import contextlib
 import signal
 from types import SimpleNamespace

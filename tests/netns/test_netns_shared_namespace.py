@@ -1,7 +1,5 @@
 """`meshnet attach` and `detach` for several processes in one network namespace."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

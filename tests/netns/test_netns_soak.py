@@ -3,8 +3,6 @@
 SOAK_MINUTES sets the duration, by default 30. With ``-s``, the test prints the measurements.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

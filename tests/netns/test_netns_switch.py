@@ -1,7 +1,5 @@
 """MAC learning: hosts that return with a new identity, MAC moves, and bridging loops."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

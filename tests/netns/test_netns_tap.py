@@ -1,7 +1,5 @@
 """A real TAP device opens with and without python-pytun, probes its offloads and counts drops."""
 
-from __future__ import annotations
-
 import json
 import sys
 from contextlib import closing

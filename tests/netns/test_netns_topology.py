@@ -1,7 +1,5 @@
 """Hosts without a direct underlay path still share one Ethernet segment, through relays."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 

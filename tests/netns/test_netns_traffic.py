@@ -1,7 +1,5 @@
 """The overlay forwards any Ethernet traffic, over IPv4, IPv6 and low-MTU underlays."""
 
-from __future__ import annotations
-
 import concurrent.futures
 import hashlib
 import json

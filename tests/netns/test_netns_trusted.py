@@ -1,7 +1,5 @@
 """Frames are unencrypted only if both peers trust the subnet, and the node reports it."""
 
-from __future__ import annotations
-
 import os
 import re
 

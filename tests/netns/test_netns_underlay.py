@@ -3,8 +3,6 @@
 The tests use two hosts behind a router, in subnets that the overlay's prefixes cover.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import signal

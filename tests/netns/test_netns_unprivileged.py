@@ -1,7 +1,5 @@
 """An unprivileged user can neither redirect root's writes to resolv.conf nor block an attach."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

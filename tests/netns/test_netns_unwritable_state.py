@@ -1,7 +1,5 @@
 """A node on a full or read-only disk restarts, forwards, withdraws containers and recovers."""
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 

@@ -1,7 +1,5 @@
 """Flow sampling and failure detection of the live view, on real kernel networking."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import signal

@@ -3,8 +3,6 @@
 The tests form one scenario and depend on their order. tests/browser covers larger meshes.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import time

@@ -1,7 +1,5 @@
 """The usage, processes and listeners that the live view shows for real runtimes' containers."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

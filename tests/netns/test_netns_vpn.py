@@ -1,7 +1,5 @@
 """The overlay stays reachable behind a VPN's policy rules, or a trouble names the rule."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 

@@ -1,7 +1,5 @@
 """The commands of docs/guides/weave-migration.md for Docker hosts, and a node beside Weave Net."""
 
-from __future__ import annotations
-
 import json
 import sys
 

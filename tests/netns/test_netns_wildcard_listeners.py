@@ -1,7 +1,5 @@
 """Library peers with a wildcard listener link to each other on a LAN without a default route."""
 
-from __future__ import annotations
-
 import json
 import sys
 

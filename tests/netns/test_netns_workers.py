@@ -1,7 +1,5 @@
 """With `--workers`, several processes of a node forward frames, with unchanged behaviour."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

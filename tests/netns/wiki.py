@@ -1,7 +1,5 @@
 """Runs wiki_project, an application of real clustered servers, on three Docker hosts."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -1,7 +1,5 @@
 """The incremental matcher against a full scan, and memberships' sizes."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """The balancer's incremental compilation equals a fresh one, and every drawn slot exists."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -4,8 +4,6 @@ No peer delivers a frame twice, its own frame, or a frame that was never sent. W
 reachable peer delivers every frame.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -3,8 +3,6 @@
 Once all peers know the same links, a broadcast reaches each reachable peer exactly once.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 
 from hypothesis import given, settings

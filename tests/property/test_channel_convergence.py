@@ -8,8 +8,6 @@ At the end, all digests and values must be equal, and must match a fold from scr
 change events must reproduce the value that each application sees.
 """
 
-from __future__ import annotations
-
 import copy
 import random
 from typing import Any

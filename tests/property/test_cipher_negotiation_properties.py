@@ -1,7 +1,5 @@
 """Property tests of cipher negotiation."""
 
-from __future__ import annotations
-
 from hypothesis import given
 
 from meshnet.wire.ciphers import CipherId, choose

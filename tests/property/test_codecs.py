@@ -1,7 +1,5 @@
 """Tests that every codec round-trips and raises only its documented error on arbitrary bytes."""
 
-from __future__ import annotations
-
 import contextlib
 
 from hypothesis import assume, example, given

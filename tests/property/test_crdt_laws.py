@@ -1,7 +1,5 @@
 """Tests that every CRDT satisfies the lattice laws in every state that peers can produce."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import Any
 from unittest.mock import patch

@@ -5,8 +5,6 @@ changed. Versions arrive in any order or not at all. Replicas restart from their
 new incarnation, and retire earlier incarnations at any time.
 """
 
-from __future__ import annotations
-
 from collections import Counter as Tally
 from typing import Any
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Tests the range-encoded `DotContext` against a plain set of dots."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """Tests that `EndpointTable` is a lattice, holds what was put, and does not grow with churn."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

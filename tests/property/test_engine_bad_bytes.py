@@ -1,7 +1,5 @@
 """Tests that arbitrary input never makes an engine raise or disrupts valid traffic."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """The encoding of an endpoint's memberships, as this release and older ones read it."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

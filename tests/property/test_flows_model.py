@@ -1,7 +1,5 @@
 """Tests the incremental diffs of `FlowTable` against a model that recomputes all flows."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule

@@ -1,7 +1,5 @@
 """The forwarding caches and the per-frame path turn traffic into the same frames and counters."""
 
-from __future__ import annotations
-
 from random import Random
 
 import attrs

@@ -1,7 +1,5 @@
 """Tests that peers converge on the same fragments regardless of order and duplication."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

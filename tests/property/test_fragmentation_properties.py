@@ -1,7 +1,5 @@
 """Tests that fragments reassemble in any order and that malicious ones use bounded memory."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that gossip converges despite concurrent writes, link churn and stalled neighbours."""
 
-from __future__ import annotations
-
 import itertools
 import random
 

@@ -1,7 +1,5 @@
 """Property tests of splitting and joining host:port strings."""
 
-from __future__ import annotations
-
 import contextlib
 
 from hypothesis import given

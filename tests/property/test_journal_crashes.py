@@ -5,8 +5,6 @@ one possibility. One that fails or is interrupted by a crash leaves both the old
 content.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,7 +1,5 @@
 """Tests that a link behaves identically however its byte stream is split into chunks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from hypothesis import given

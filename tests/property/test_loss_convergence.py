@@ -1,7 +1,5 @@
 """Tests that two rounds of anti-entropy repair any loss of gossip messages."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import random

@@ -1,7 +1,5 @@
 """Tests that `MerkleTree` behaves like a dict whose digest depends only on its content."""
 
-from __future__ import annotations
-
 import random
 
 from hypothesis import given

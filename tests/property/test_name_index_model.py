@@ -1,7 +1,5 @@
 """Tests `NameIndex` against a linear scan of its entries, after any sequence of updates."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -3,8 +3,6 @@
 For each address, the greatest ownership record wins.
 """
 
-from __future__ import annotations
-
 import contextlib
 from ipaddress import ip_network
 

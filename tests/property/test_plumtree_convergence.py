@@ -1,7 +1,5 @@
 """Tests that Plumtree disseminates updates to all peers with few eager links."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Policies survive the round trip through their file and their records, whatever their text is."""
 
-from __future__ import annotations
-
 from ipaddress import ip_network
 
 from hypothesis import given

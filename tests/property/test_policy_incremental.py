@@ -1,7 +1,5 @@
 """Incremental compilation is equivalent to a fresh one, and its changes reproduce the model."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from random import Random

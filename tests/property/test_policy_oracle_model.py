@@ -1,7 +1,5 @@
 """The compiler's model gives the oracle's verdicts, on the truth table and on random clusters."""
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import cache
 from ipaddress import ip_address

@@ -1,7 +1,5 @@
 """`RecordMap` obeys the laws of a CRDT, and never hides a key while fragments are in transit."""
 
-from __future__ import annotations
-
 from functools import reduce
 from itertools import product
 

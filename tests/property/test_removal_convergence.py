@@ -1,7 +1,5 @@
 """Tests that any order of removals, writes and partitions converges without losing live data."""
 
-from __future__ import annotations
-
 import itertools
 import random
 

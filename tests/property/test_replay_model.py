@@ -1,7 +1,5 @@
 """Tests the anti-replay window against a set of all accepted counters."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -3,8 +3,6 @@
 The model's world runs on the shipped rules, each result of which is compared with the model's.
 """
 
-from __future__ import annotations
-
 import functools
 import random
 from unittest import mock

@@ -4,8 +4,6 @@ The incrementally updated table matches a reference implementation, path costs a
 forwarding is loop-free.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

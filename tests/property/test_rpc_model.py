@@ -1,7 +1,5 @@
 """Tests that an RPC response arrives complete and correct, or fails, in any message order."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

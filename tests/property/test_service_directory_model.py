@@ -1,7 +1,5 @@
 """The incremental indexes of services equal rebuilt ones, and name every service that changes."""
 
-from __future__ import annotations
-
 from ipaddress import ip_address
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that under any schedule keys expire, no nonce is reused and two peers reconnect."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from unittest import mock

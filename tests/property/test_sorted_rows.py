@@ -1,7 +1,5 @@
 """The endpoint index's `SortedRows` behaves like a sorted list, at a bounded cost per insertion."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -5,8 +5,6 @@ replicates it and removes some elements. After a rollback, the first peer starts
 times before the two synchronise.
 """
 
-from __future__ import annotations
-
 import copy
 from unittest.mock import patch
 

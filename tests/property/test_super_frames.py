@@ -1,7 +1,5 @@
 """Tests that super-frames arrive intact, except for the segments in lost datagrams."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from typing import NamedTuple

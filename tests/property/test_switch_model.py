@@ -1,7 +1,5 @@
 """Tests the switch and its storm control against reference models."""
 
-from __future__ import annotations
-
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 

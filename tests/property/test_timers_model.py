@@ -1,7 +1,5 @@
 """Tests `Timers` against a dictionary."""
 
-from __future__ import annotations
-
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 

@@ -1,7 +1,5 @@
 """Runs a test suite. The last line of its summary has the totals."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import platform

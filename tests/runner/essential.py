@@ -1,7 +1,5 @@
 """Reads essential.toml, which selects the system tests and simulations of `make test-system`."""
 
-from __future__ import annotations
-
 import tomllib
 from pathlib import Path
 

@@ -5,8 +5,6 @@ module of the tests or the benchmarks. A part also depends on its test files, an
 the modules and the pages that they import or name in a string.
 """
 
-from __future__ import annotations
-
 import ast
 import hashlib
 import re

@@ -1,7 +1,5 @@
 """Judges a part by what pytest reported, and summarises the results of a suite."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from collections import Counter, defaultdict

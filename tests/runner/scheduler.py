@@ -4,8 +4,6 @@ Parts with deadlines get most of the machine, but never more than it has. The ot
 priority, and use the CPU time that remains.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

@@ -1,7 +1,5 @@
 """Searches for faults with fresh seeds: `make search`."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import random

@@ -1,7 +1,5 @@
 """The parts of each suite: what they run, what they require, and how they share the machine."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Iterator
 from fnmatch import fnmatchcase

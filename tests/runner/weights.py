@@ -1,7 +1,5 @@
 """The recorded duration and CPU time of the parts, by which the scheduler orders and packs them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """IPAM gives each address one owner and one user, under any fault schedule."""
 
-from __future__ import annotations
-
 from ipaddress import ip_address, ip_network
 
 import pytest

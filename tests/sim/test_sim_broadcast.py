@@ -1,7 +1,5 @@
 """In a mesh larger than `--degree`, each broadcast frame reaches every peer exactly once."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection
 from random import Random

@@ -1,7 +1,5 @@
 """Replicas keep up with a continuous writer, even after a partition leaves a large backlog."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.crdt import LwwMap

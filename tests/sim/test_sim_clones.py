@@ -1,7 +1,5 @@
 """Peers keep the original of a cloned identity while it answers, and still accept its restarts."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.core.engine.clone_guard import CHALLENGE_TIMEOUT_S

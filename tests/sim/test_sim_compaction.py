@@ -1,7 +1,5 @@
 """A peer's channel state is bounded by its live data, not by its number of restarts."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The control-plane benchmark runs every phase on a small mesh, and draws its chart."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

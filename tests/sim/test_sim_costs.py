@@ -1,7 +1,5 @@
 """Link costs are announced rarely but promptly, and both ends of a link agree on them."""
 
-from __future__ import annotations
-
 import itertools
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """Leases outlive the hosts that started them, and many dead hosts cause little work."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import pytest

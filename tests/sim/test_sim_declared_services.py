@@ -1,7 +1,5 @@
 """The planners of several hosts, over a last-writer-wins register with delays and partitions."""
 
-from __future__ import annotations
-
 import random
 from ipaddress import ip_address
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """A direct path that works badly is left or reported, and a congested one is not."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.core.engine.diagnostics import find_troubles

@@ -1,7 +1,5 @@
 """Failure detection: a silently dead host is detected quickly, without false positives."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

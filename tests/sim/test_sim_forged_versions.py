@@ -1,7 +1,5 @@
 """The mesh recovers from the counters and versions that one member has forged, without a reset."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

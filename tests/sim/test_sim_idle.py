@@ -1,7 +1,5 @@
 """The traffic of an idle mesh, including headers, keepalives and TCP acknowledgements."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 from meshnet.core.gossip.state.merkle import MerkleTree

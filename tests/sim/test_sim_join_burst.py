@@ -1,7 +1,5 @@
 """Many peers that join together establish only the links and sessions that they will keep."""
 
-from __future__ import annotations
-
 from ipaddress import IPv4Address
 
 import pytest

@@ -1,7 +1,5 @@
 """Simulates which peers a cluster removes, and which Nodes its members dial."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Simulates key rotations under restarts, joins, API outages and an operator's mistakes."""
 
-from __future__ import annotations
-
 import base64
 import itertools
 import random

@@ -1,7 +1,5 @@
 """A fleet keeps its invariants while every host, the founder first, is replaced repeatedly."""
 
-from __future__ import annotations
-
 import asyncio
 from ipaddress import ip_network
 

@@ -1,7 +1,5 @@
 """Short, scripted histories of a fleet, each of which isolates one way to break an invariant."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

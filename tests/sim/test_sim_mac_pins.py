@@ -1,7 +1,5 @@
 """A pinned MAC address stays with its peer, and a broadcast cannot carry its unicast IP."""
 
-from __future__ import annotations
-
 from ipaddress import ip_address
 
 import pytest

@@ -1,7 +1,5 @@
 """Multicast reaches exactly the hosts that need it, and no sender starves another."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Hole punching and NAT classification (wire.md section 4.5)."""
 
-from __future__ import annotations
-
 import itertools
 from functools import partial
 

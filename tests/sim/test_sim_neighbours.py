@@ -1,7 +1,5 @@
 """A mesh larger than --degree keeps few links per peer, and stays connected under faults."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from typing import Any
 

@@ -1,7 +1,5 @@
 """On-demand sessions in a mesh larger than `--degree`: lossless setup, and expiry when idle."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

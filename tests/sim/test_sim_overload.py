@@ -1,7 +1,5 @@
 """Peers that wait for the CPU: the mesh gets slower, but its control plane stays calm."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.core.links.manager import HANDSHAKE_TIMEOUT_S

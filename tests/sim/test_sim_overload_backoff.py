@@ -1,7 +1,5 @@
 """Under sustained overload, a peer defers the work that would load the others."""
 
-from __future__ import annotations
-
 from ipaddress import IPv4Address
 
 import pytest

@@ -1,7 +1,5 @@
 """Peer status events, and the moment at which a peer counts as connected, in simulated meshes."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.core.engine.peer_status import DEBOUNCE_S, PeerEvent, PeerStatusTracker

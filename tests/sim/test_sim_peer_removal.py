@@ -1,7 +1,5 @@
 """Unreachable peers are listed, removed on lease expiry or on request, and may rejoin later."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Policies survive partitions, restarts and the removal of hosts, and none is resurrected."""
 
-from __future__ import annotations
-
 import random
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """At which other hosts' addresses the balancer translates published ports."""
 
-from __future__ import annotations
-
 from meshnet.features.endpoints import HOST_ID, Entry
 from meshnet.features.endpoints.host_entry import publish_taken_ports
 from meshnet.features.services.balancer import rules

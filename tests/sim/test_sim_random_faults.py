@@ -3,8 +3,6 @@
 Reduce a seed that fails to a targeted regression test, in this tier or a lower one.
 """
 
-from __future__ import annotations
-
 import gc
 
 import pytest

@@ -1,7 +1,5 @@
 """A default range never displaces a configured one."""
 
-from __future__ import annotations
-
 from ipaddress import ip_network
 
 import pytest

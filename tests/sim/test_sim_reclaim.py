@@ -1,7 +1,5 @@
 """The addresses and fragments of removed hosts are reclaimed in bounded steps."""
 
-from __future__ import annotations
-
 import asyncio
 from ipaddress import ip_network
 from unittest.mock import patch

@@ -4,8 +4,6 @@ Every check also runs with its recovery mechanism disabled. That run must fail, 
 the check exercises the mechanism.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """A host that all others have configured hands them on, and they return when they need it."""
 
-from __future__ import annotations
-
 import itertools
 import statistics
 from collections import Counter

@@ -1,7 +1,5 @@
 """Memory use stays constant while a peer restarts repeatedly."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.testing import Cluster, Host

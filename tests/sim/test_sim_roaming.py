@@ -3,8 +3,6 @@
 Every check also runs with its recovery mechanism disabled, and must then fail.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """A locked mesh admits and evicts hosts as its rules say, under partitions and restarts."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

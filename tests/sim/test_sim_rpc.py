@@ -1,7 +1,5 @@
 """RPC over real sessions, under loss, duplication, reordering, relaying, cuts and restarts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from statistics import median

@@ -1,7 +1,5 @@
 """The expiry of declared services on simulated nodes: partitions, dead hosts and restarts."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

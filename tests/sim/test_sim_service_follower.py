@@ -1,7 +1,5 @@
 """A peer's directory follows the backends of other hosts, and their reachability."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A service keeps a VIP of its own through partitions, removals, restarts and address conflicts."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

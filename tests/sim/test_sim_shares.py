@@ -1,7 +1,5 @@
 """Free addresses are spread over the hosts in advance, and rebalancing comes to rest."""
 
-from __future__ import annotations
-
 import random
 from ipaddress import ip_network
 

@@ -1,7 +1,5 @@
 """Updates for a slow link coalesce, so its backlog is bounded by the size of the state."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.core.gossip.sync.exchange import SEND_BUDGET_BYTES

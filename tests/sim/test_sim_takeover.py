@@ -1,7 +1,5 @@
 """A takeover in a simulated mesh whose hosts have fake kernels: pause, loss and ESP keys."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import closing

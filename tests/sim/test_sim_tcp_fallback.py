@@ -1,7 +1,5 @@
 """Frames travel through TCP tunnels if no route has UDP (wire.md section 3.8)."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

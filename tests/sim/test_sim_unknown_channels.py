@@ -1,7 +1,5 @@
 """A peer stores and relays channels that it has not opened (docs/guides/library.md)."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The live view's inventory lists services with their VIPs, ports and backends."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Links on which a firewall passes TCP but blocks UDP."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -4,8 +4,6 @@
 violated invariant. Time has no unit. ``without`` disables one of `SAFEGUARDS`, to plant a bug.
 """
 
-from __future__ import annotations
-
 import heapq
 import random
 from collections import Counter

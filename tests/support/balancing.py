@@ -1,7 +1,5 @@
 """A directory of services with a compiler that follows it, for tests without a mesh."""
 
-from __future__ import annotations
-
 from ipaddress import ip_address, ip_interface
 
 from meshnet.features.endpoints import Entry, Membership, Slot

@@ -1,7 +1,5 @@
 """Access to an engine's broadcaster, for tests that inspect or patch it."""
 
-from __future__ import annotations
-
 from meshnet.core.datapath.broadcast import TreeBroadcaster
 from meshnet.core.engine.engine import Engine
 

@@ -6,8 +6,6 @@
 The helpers after `open_page` work on any mesh. They wait for conditions, never for a fixed time.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import shutil

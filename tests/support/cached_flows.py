@@ -1,7 +1,5 @@
 """Flows that use the forwarding cache, for testing that state changes invalidate cached entries."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ Run as a program. Each incarnation is a child process that reports acknowledged 
 pipe. The next incarnation verifies that it has recovered all of them before it writes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

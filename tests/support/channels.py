@@ -1,7 +1,5 @@
 """One peer's channels without links, disk or clock, and helpers to craft fragments."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, Concatenate
 

@@ -5,8 +5,6 @@ client runs in this process, except under `make deep`. It then borrows the proce
 standard streams, so do not run two commands concurrently.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

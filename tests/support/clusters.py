@@ -1,7 +1,5 @@
 """Builds a mesh from the hosts of a simulated `Cluster`, and drives and inspects those hosts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 

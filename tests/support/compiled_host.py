@@ -1,7 +1,5 @@
 """A policy compiler with sample workloads, whose rules `nft_interpreter` evaluates."""
 
-from __future__ import annotations
-
 from functools import cache
 from ipaddress import ip_address, ip_network
 

@@ -1,7 +1,5 @@
 """A node process of any release on loopback, whose configuration file a test rewrites."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Look up the constants that the documentation cites, in order to check their values."""
 
-from __future__ import annotations
-
 import functools
 import importlib
 import re

@@ -5,8 +5,6 @@ complete, torn or missing. As on Linux, a failed sync is reported only once and 
 clean, although they may never have reached the disk.
 """
 
-from __future__ import annotations
-
 import errno
 import itertools
 import os

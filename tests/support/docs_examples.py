@@ -1,7 +1,5 @@
 """Parses the examples in the commands' help texts."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

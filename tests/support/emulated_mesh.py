@@ -3,8 +3,6 @@
 `sample_meshes` builds such meshes, and `emulated_node` serves one to the real ``meshnet view``.
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import math

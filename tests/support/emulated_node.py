@@ -4,8 +4,6 @@
 `run_view` starts the real ``meshnet view`` on that socket.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

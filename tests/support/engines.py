@@ -1,7 +1,5 @@
 """Locates the programs that `make test` unpacks if the host lacks them (tools/engines.sh)."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Helpers that run the programs in examples/, and deliberately broken copies of them."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

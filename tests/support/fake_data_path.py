@@ -1,7 +1,5 @@
 """A fake data path for testing `TreeBroadcaster`."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from meshnet.core.counters import Counters

@@ -8,8 +8,6 @@ A host is any object whose ``report()`` returns the node's report, and that has 
 assert instead that the node has none, and reports why.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import functools

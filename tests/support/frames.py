@@ -1,7 +1,5 @@
 """A helper for receiving data frames from a `MemoryPort`."""
 
-from __future__ import annotations
-
 from meshnet.testing import MemoryPort
 
 _RARP = b"\x80\x35"

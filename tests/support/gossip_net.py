@@ -1,7 +1,5 @@
 """A network of bare `Gossip` instances, connected by queues that the test steps manually."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from functools import partial

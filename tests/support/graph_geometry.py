@@ -1,7 +1,5 @@
 """Checks the geometry of the live view's graph, from the canvas calls of one real frame."""
 
-from __future__ import annotations
-
 import itertools
 import json
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ The tiers `uml` and `vm` boot the guests. Do not use xdist with them, as each wo
 the tests.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Straightforward reference code that builds and verifies IP, TCP and UDP frames."""
 
-from __future__ import annotations
-
 import struct
 from typing import NamedTuple
 

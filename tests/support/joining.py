@@ -5,8 +5,6 @@ time of the loop's thread, so other processes on the machine do not affect them.
 per callback and per loop iteration; the latter bounds the delay of an arriving datagram.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -7,8 +7,6 @@ SIGKILL at a random time. The parent, which never writes records, then verifies 
 Records are consecutive numbers. A compaction keeps only the last record.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import random

@@ -4,8 +4,6 @@
 node runs on both unmodified.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

@@ -9,8 +9,6 @@ It serves any resource of the core API group, and those of `_GROUPS`. Objects ar
 authorisation and faults.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gzip
 import json

@@ -4,8 +4,6 @@ Each host has its own loopback address. Requests go to a `MockApiServer` over TL
 read from its store instead of being watched, which saves a helper process per host.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

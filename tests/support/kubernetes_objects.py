@@ -1,7 +1,5 @@
 """Builders of Kubernetes objects, for the mock API server in `kubernetes_api`."""
 
-from __future__ import annotations
-
 import base64
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Two workers of different nodes, connected by a lane."""
 
-from __future__ import annotations
-
 from meshnet.core.datapath.forwarding import expand_runs
 from meshnet.core.switch.ethernet import DEFAULT_OVERLAY_MTU
 from meshnet.core.workers.lanes import LaneKeys

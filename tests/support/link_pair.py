@@ -1,7 +1,5 @@
 """Both ends of a link without a socket, and a scripted dialler that can violate the protocol."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from attrs import define, field

@@ -1,7 +1,5 @@
 """Builds a mesh on loopback. Unlike a node, it runs on every system."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from meshnet import Mesh, MeshConfig

@@ -1,7 +1,5 @@
 """Builds a node in this process from its parts: a mesh on loopback, features and an API server."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path

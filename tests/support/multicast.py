@@ -1,7 +1,5 @@
 """Builders of multicast frames, and a model of the stations that subscribe to groups."""
 
-from __future__ import annotations
-
 import struct
 from ipaddress import ip_address
 

@@ -1,7 +1,5 @@
 """Deterministic byte mutations that model bit errors, faulty senders and attackers."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 

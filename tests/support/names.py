@@ -1,7 +1,5 @@
 """DNS test helpers: populated zones and a fake upstream server."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

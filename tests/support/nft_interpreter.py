@@ -5,8 +5,6 @@ loads an absent expression does not match. Unknown syntax fails the test. Conntr
 inputs here, so only the tier `netns` shows how the kernel really presents a packet.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from functools import cache

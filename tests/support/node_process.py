@@ -1,8 +1,6 @@
 """Helpers that run a node as a subprocess on loopback, without a TAP device, and query it by
 HTTP."""
 
-from __future__ import annotations
-
 import http.client
 import os
 import re

@@ -1,7 +1,5 @@
 """Counts reachable objects, to detect memory leaks of any object type."""
 
-from __future__ import annotations
-
 import gc
 from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
 from typing import Any

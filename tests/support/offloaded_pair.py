@@ -1,7 +1,5 @@
 """Two meshes in one process, with a fast path between their fake kernels."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, closing
 from functools import partial

@@ -1,7 +1,5 @@
 """Helpers that parse the pages under docs/, for tests that check them against the code."""
 
-from __future__ import annotations
-
 import re
 
 from support.tree import ROOT

@@ -1,7 +1,5 @@
 """Makes a directory inaccessible to the test, also if the test runs as root."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager

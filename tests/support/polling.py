@@ -1,7 +1,5 @@
 """Waits for a condition by polling it. A module that needs other limits binds them with partial."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

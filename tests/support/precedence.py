@@ -1,7 +1,5 @@
 """Scheduling priority for test processes on a machine with too few cores."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from pathlib import Path

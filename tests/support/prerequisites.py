@@ -4,8 +4,6 @@ A probe attempts the operation itself, because root in a container lacks most pr
 runs meshnet's code, whose failure would otherwise skip the tests that must report it.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import functools

@@ -1,7 +1,5 @@
 """Builders for raw fragments and peer records, including ones that the encoder rejects."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Iterable, Mapping, Sequence
 

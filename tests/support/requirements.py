@@ -1,7 +1,5 @@
 """The dependencies that pip would install for this project on another machine."""
 
-from __future__ import annotations
-
 import tomllib
 
 from packaging.requirements import Requirement

@@ -7,8 +7,6 @@ The properties use only what each command's host had seen, and not the keep list
 It does not model cryptography, time, the lock record, sessions or the fast path.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from functools import lru_cache

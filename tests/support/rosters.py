@@ -1,7 +1,5 @@
 """Sample roster records, and a scripted peer that dials an engine of a locked mesh."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """A sans-IO harness for RPC tests, in which each peer runs an `RpcDispatcher`."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Sequence
 

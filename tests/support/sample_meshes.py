@@ -1,7 +1,5 @@
 """The emulated meshes that the live view's tests share, from 1 to 1,000 hosts."""
 
-from __future__ import annotations
-
 from ipaddress import IPv4Address
 
 from meshnet.features.view import Listener

@@ -1,7 +1,5 @@
 """Sample identities, keys, addresses and frames shared by the tests."""
 
-from __future__ import annotations
-
 import functools
 import random
 

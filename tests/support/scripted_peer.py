@@ -1,7 +1,5 @@
 """A scripted peer that links to one real engine and sends whatever the test chooses."""
 
-from __future__ import annotations
-
 from meshnet.core.datapath.datapath import Datagram
 from meshnet.core.engine.config import EngineConfig
 from meshnet.core.engine.dialer import Dial

@@ -1,7 +1,5 @@
 """A small mesh on loopback that serves the local API, for tests of commands that query a node."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager

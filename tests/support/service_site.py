@@ -1,7 +1,5 @@
 """Nodes without a device that run services, policy and DNS in this process."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import AsyncExitStack

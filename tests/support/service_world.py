@@ -1,7 +1,5 @@
 """Simulated nodes that run the real `Addresses`, `Endpoints` and `Services`."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

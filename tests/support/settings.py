@@ -1,7 +1,5 @@
 """`parse_options` as a node calls it, including the settings of its features."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from meshnet.features import load

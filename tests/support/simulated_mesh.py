@@ -1,7 +1,5 @@
 """Runs asyncio code that uses `Mesh` on the hosts of a `Cluster`, under its virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import selectors
 from collections.abc import Callable, Coroutine

@@ -1,7 +1,5 @@
 """Builders for simulated partial meshes, in which only some pairs of hosts are connected."""
 
-from __future__ import annotations
-
 import itertools
 import random
 

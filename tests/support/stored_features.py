@@ -4,8 +4,6 @@ Each row's object has the name `probe`. In a command, ``{box}`` is the process i
 namespace, and ``{policy}`` the path of a file with `POLICY`.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 POLICY = '[probe]\nselect = "name=nobody"\naccept = []\n'

@@ -1,7 +1,5 @@
 """Hypothesis strategies shared by the tests. Public ones are in `meshnet.testing.strategies`."""
 
-from __future__ import annotations
-
 from hypothesis import strategies as st
 
 from meshnet.core.gossip.state.fragments import MAX_TYPE_NAME_BYTES

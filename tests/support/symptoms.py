@@ -1,7 +1,5 @@
 """Asserts how the live view's page presents a planted fault, on Compose and on Kubernetes alike."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Unicast traffic between two simulated hosts, and the paths that it takes."""
 
-from __future__ import annotations
-
 import itertools
 
 from support.samples import ethernet, mac

@@ -1,7 +1,5 @@
 """Builds TCP packets as a TAP device passes them, and sends them in trains."""
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from random import Random

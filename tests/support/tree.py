@@ -1,7 +1,5 @@
 """Helpers that list the repository's source files for the meta tests."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]

@@ -1,7 +1,5 @@
 """Runs `meshnet view` as a subprocess, and reads its HTTP API as a page would."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

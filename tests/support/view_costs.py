@@ -4,8 +4,6 @@ The kernel accounts for each node in a cgroup, so no task, thread or helper proc
 The nodes run at the same time, so other load on the machine affects them alike.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import statistics

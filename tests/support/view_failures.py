@@ -1,7 +1,5 @@
 """Reads a node's failed connections and look-ups from its live view telemetry."""
 
-from __future__ import annotations
-
 import contextlib
 
 from meshnet.client import Client

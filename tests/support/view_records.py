@@ -1,7 +1,5 @@
 """Fake host records that are fed to a `ClusterState`, and builders for packet samples."""
 
-from __future__ import annotations
-
 import hashlib
 import struct
 from ipaddress import ip_address

@@ -1,7 +1,5 @@
 """A stand-in for Weave Net: its devices, with a plain bridge and VXLAN as the data path."""
 
-from __future__ import annotations
-
 import re
 
 from support.pages import page

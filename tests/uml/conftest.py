@@ -1,7 +1,5 @@
 """Runs this tier's tests under User-Mode Linux (machine.py), all in one guest."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from functools import cache

@@ -7,8 +7,6 @@ Debian's user-mode-linux package has openvswitch, ESP and netem. To run a comman
 The guest cannot modify the host's files: its root is a tmpfs overlay on the host's root.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex

@@ -3,8 +3,6 @@
 The `netns` tier covers the ingress filter, which is the same with and without ESP.
 """
 
-from __future__ import annotations
-
 from unittest import mock
 
 from meshnet.feature import Feature

@@ -5,8 +5,6 @@ nearly every page, and each page that the program touches faults under ptrace. C
 therefore spawned by a small process (starter.py), without the setpriv and nsenter wrappers.
 """
 
-from __future__ import annotations
-
 import contextlib
 import marshal
 import subprocess

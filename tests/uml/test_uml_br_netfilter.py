@@ -1,7 +1,5 @@
 """Loading br_netfilter, which is a module in the guest's kernel."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Measuring a container on cgroup v2, whose controllers the host may have bound to v1."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The fast path drivers that need the guest kernel's Open vSwitch datapath and ESP."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import ipaddress

@@ -1,7 +1,5 @@
 """The encrypted fast path of a host that its peer reaches at a floating address."""
 
-from __future__ import annotations
-
 import pytest
 
 from netns.floating import check_floating_address

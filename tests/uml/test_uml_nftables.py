@@ -1,7 +1,5 @@
 """The table writer on the guest's kernel, whose only nftables family is `bridge`."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 from meshnet.linux.firewall import nftables

@@ -1,7 +1,5 @@
 """The policy on the guest's kernel, which can lack br_netfilter and has no inet family."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

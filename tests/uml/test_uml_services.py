@@ -1,7 +1,5 @@
 """Services on the guest's kernel, which has no nftables inet family."""
 
-from __future__ import annotations
-
 import subprocess
 
 from netns.attaching import AUTO, Site

@@ -1,7 +1,5 @@
 """``--take-over`` under traffic with the guest kernel's Open vSwitch datapath and ESP."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

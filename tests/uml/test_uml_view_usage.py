@@ -1,7 +1,5 @@
 """The usage that the live view shows for real runtimes' containers on cgroup v2."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

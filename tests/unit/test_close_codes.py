@@ -1,7 +1,5 @@
 """Every close code, exchanged in both directions between a real engine and a scripted peer."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

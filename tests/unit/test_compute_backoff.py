@@ -1,7 +1,5 @@
 """Exponential backoff: growth, the cap, and very large retry counts."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet._util.backoff import compute_backoff_s

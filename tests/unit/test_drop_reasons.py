@@ -3,8 +3,6 @@
 Each reason that the sans-IO core can produce is triggered by feeding real bytes to a whole engine.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """The exception hierarchy, close codes and drop reasons."""
 
-from __future__ import annotations
-
 import inspect
 
 import pytest

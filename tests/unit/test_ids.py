@@ -1,7 +1,5 @@
 """Parsing and formatting of peer names, endpoints and MAC addresses."""
 
-from __future__ import annotations
-
 import hashlib
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that docs/guides/library.md lists every `MeshConfig` parameter with its default."""
 
-from __future__ import annotations
-
 import attrs
 
 from meshnet import MeshConfig

@@ -1,7 +1,5 @@
 """Timer coalescing."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

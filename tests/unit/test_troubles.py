@@ -1,8 +1,6 @@
 """`TroubleTable` reports each trouble once when raised and once when cleared, and damps
 flapping."""
 
-from __future__ import annotations
-
 from meshnet.troubles import (
     BACK_WITHIN_S,
     LONGEST_STAY_AWAY_S,

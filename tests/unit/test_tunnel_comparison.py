@@ -1,7 +1,5 @@
 """Tests for the tunnel benchmark: rate search, statistics, gates, parsers, tables and `--build`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The tunnel benchmark keeps its tunnels up, alternates their turns, and rejects disturbed ones."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path

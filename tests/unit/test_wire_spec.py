@@ -1,7 +1,5 @@
 """Check the tables and worked examples of docs/internals/wire.md against the code."""
 
-from __future__ import annotations
-
 import enum
 import re
 import struct

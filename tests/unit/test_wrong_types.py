@@ -1,7 +1,5 @@
 """An argument of the wrong type raises a one-line error that names the expected type."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Known-answer tests of the cryptographic primitives (primitives.json)."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that both Noise roles reproduce the published vectors byte for byte (noise.json)."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

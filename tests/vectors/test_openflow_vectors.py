@@ -1,7 +1,5 @@
 """Tests that the OpenFlow encoder matches `ovs-ofctl` byte for byte (openflow.json)."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Assertions that several modules of this tier share."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 

@@ -6,8 +6,6 @@ names other releases. Any other test runs on the host, and boots its own guest. 
 `NIC_MODELS` gives its guests NICs, and its `RELEASES` gives them former releases of meshnet.
 """
 
-from __future__ import annotations
-
 import compileall
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Checks ESP tunnels between two hosts that have no node."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

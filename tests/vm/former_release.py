@@ -1,7 +1,5 @@
 """Provides former releases to a guest, where unpacking and compiling one would take minutes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from support.former_release import environment_of_release

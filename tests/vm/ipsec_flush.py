@@ -3,8 +3,6 @@
 The hosts have no node, so nothing polls the policies or restores them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from functools import partial

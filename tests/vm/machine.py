@@ -7,8 +7,6 @@ Without KVM it has a virtual clock, which advances by 1 ns per instruction, and 
 the guest is idle. The product's timeouts therefore hold however slow the emulation is.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import platform

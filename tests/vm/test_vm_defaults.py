@@ -1,7 +1,5 @@
 """The default configuration on each kernel, with ESP and the driver that `auto` selects there."""
 
-from __future__ import annotations
-
 import re
 import socket
 import subprocess

@@ -3,8 +3,6 @@
 To save time, a case blocks several modules whose uses are independent.
 """
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

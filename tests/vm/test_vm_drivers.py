@@ -1,7 +1,5 @@
 """The drivers odp and ovs with ESP, beside the features that see or follow their devices."""
 
-from __future__ import annotations
-
 import pytest
 
 from netns.fast_path import start_private_switch

@@ -1,7 +1,5 @@
 """ESP with offload modules, through NAT, from a floating address, and when the driver changes."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

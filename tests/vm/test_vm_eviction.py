@@ -3,8 +3,6 @@
 test_vm_defaults.py has the case with default options, which runs on each kernel.
 """
 
-from __future__ import annotations
-
 import socket
 import tempfile
 from pathlib import Path

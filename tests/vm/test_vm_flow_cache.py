@@ -1,7 +1,5 @@
 """With ESP, each driver's traffic hits the flow cache, and no cached packet leaves in plaintext."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

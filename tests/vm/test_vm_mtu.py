@@ -1,7 +1,5 @@
 """A new mesh reaches the encrypted fast path on the underlay MTUs of Hetzner and Google Cloud."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.cli.lab.mesh import LabMesh

@@ -1,7 +1,5 @@
 """A node reports a real overflow of the neighbour table, which would disrupt a whole machine."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Samples of the `netns` tier's oracle and churn tests, with ESP and the flow cache."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

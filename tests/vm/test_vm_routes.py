@@ -1,7 +1,5 @@
 """A host and a container reach a LAN through a gateway on the encrypted fast path."""
 
-from __future__ import annotations
-
 import re
 
 from meshnet.wire.fast_path import ESP_CIPHER_NAME

@@ -3,8 +3,6 @@
 The `netns` tier runs the whole table, and test_vm_defaults.py two further rows.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from netns.attaching import Site

@@ -1,7 +1,5 @@
 """``--take-over`` under traffic with ESP and the module esp4_offload."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

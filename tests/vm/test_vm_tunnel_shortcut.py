@@ -1,7 +1,5 @@
 """The tunnel shortcut over emulated NICs, whose drivers segment, coalesce and checksum packets."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

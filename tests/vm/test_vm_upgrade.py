@@ -4,8 +4,6 @@ The package and systemd restart a node, and the Kubernetes add-on takes over. Th
 on the last release, and so on odp.
 """
 
-from __future__ import annotations
-
 import re
 import signal
 

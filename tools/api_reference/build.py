@@ -3,8 +3,6 @@
 tests/support/public_api.py derives the names from the pages, so tests/ must be on the PYTHONPATH.
 """
 
-from __future__ import annotations
-
 import importlib
 import inspect
 import itertools

@@ -4,8 +4,6 @@ The site has the README and every file that its links lead to, at their paths in
 broken link or anchor fails the build.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

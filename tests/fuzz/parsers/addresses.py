@@ -3,8 +3,6 @@
 The first byte selects the parser, including whether the port is optional.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from types import SimpleNamespace
 

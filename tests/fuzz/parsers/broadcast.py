@@ -4,8 +4,6 @@ The plan lists parts from two neighbours. Each is raw input, or contains data th
 validly sealed or signed.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterator
 

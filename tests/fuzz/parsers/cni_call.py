@@ -3,8 +3,6 @@
 The plan holds the values of the environment variables, followed by standard input.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 

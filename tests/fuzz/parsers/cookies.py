@@ -4,8 +4,6 @@ The first byte selects what the rest is: a raw INITIATION, one that gets a valid
 a valid MAC1 and MAC2, or a COOKIE_REPLY.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from fuzz.plan import Plan

@@ -3,8 +3,6 @@
 The first byte selects the CRDT type. Entries follow, each with its writer; some are deletions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -3,8 +3,6 @@
 The plan holds the number of reads, one byte that describes each read, and the data to read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from fuzz.plan import Plan, pack_sized

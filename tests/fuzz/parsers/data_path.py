@@ -5,8 +5,6 @@ peer is reached through a relay and the other is in a trusted subnet. One MAC ad
 local.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from fuzz.plan import Plan, pack_sized

@@ -1,7 +1,5 @@
 """Any payload parses into parts that round-trip, or raises MalformedError as a whole."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 

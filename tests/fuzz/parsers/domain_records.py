@@ -1,7 +1,5 @@
 """Any key and record parse as a forwarded domain safely, and what was understood round-trips."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from meshnet.features.dns.domains import DomainTable, pack_record

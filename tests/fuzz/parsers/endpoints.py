@@ -1,7 +1,5 @@
 """Any bytes parse as an endpoint entry or port alias that round-trips, or are rejected."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from ipaddress import ip_address, ip_interface

@@ -4,8 +4,6 @@ The plan lists the peer's offers (raw, or echoing the local cookie), heartbeats,
 time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from fuzz.plan import Plan, pack_sized

@@ -4,8 +4,6 @@ The plan holds the local entries, the heads (each with the root of an arbitraril
 the corruptions applied to the responses.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from fuzz.plan import Plan, pack_sized

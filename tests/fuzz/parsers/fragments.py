@@ -1,7 +1,5 @@
 """Any bytes parse as a channel and a head that verifies only if signed, or are malformed."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 

@@ -3,8 +3,6 @@
 The plan lists frames, each with its ingress port and the time that elapses before it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from ipaddress import IPv4Address, IPv6Address, ip_address
 

@@ -4,8 +4,6 @@ The first byte selects the parser. An absent node has two encodings, of which th
 only one.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 

@@ -4,8 +4,6 @@ The first byte selects what the rest is: a complete INITIATION or RESPONSE, or t
 in a valid one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from fuzz.plan import Plan

@@ -3,8 +3,6 @@
 The plan lists the chunks of the request in order of arrival.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from typing import cast

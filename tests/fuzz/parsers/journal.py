@@ -4,8 +4,6 @@ The first byte selects what the rest is: a complete file, or records from which 
 then corrupted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from fuzz.plan import Plan, pack_sized

@@ -3,8 +3,6 @@
 The plan lists LANE parts (raw, or with the index of the last local offer) and elapsed time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from fuzz.plan import Plan, pack_sized

@@ -5,8 +5,6 @@ source; the handshake payload of a dialler that knows the password; or the actio
 authenticated peer, which seals arbitrary frames, responds to rekeys or lets time pass.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from fuzz.plan import Plan, pack_sized

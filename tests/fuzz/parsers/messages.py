@@ -1,7 +1,5 @@
 """Any record is a message that round-trips, has an unknown type, or raises MalformedError."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from meshnet.wire.cursor import MalformedError

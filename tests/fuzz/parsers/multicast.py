@@ -3,8 +3,6 @@
 The input is used as a frame, as an IGMP and an MLD message with valid checksums, and as a list.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 

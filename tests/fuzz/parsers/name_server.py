@@ -3,8 +3,6 @@
 The input is used both as a query and as an upstream server's response.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import dns.message

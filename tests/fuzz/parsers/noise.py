@@ -5,8 +5,6 @@ genuine message or is XORed into it at some offset. An unchanged message must be
 a rejection the state must still accept the genuine message.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from attrs import define

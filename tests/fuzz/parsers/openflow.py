@@ -1,7 +1,5 @@
 """Any bytes from a switch parse into finitely many messages or raise RemoteProtocolError."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from meshnet.errors import RemoteProtocolError

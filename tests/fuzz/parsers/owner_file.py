@@ -3,8 +3,6 @@
 The first byte selects what the rest is: nothing, the whole file, or its record.
 """
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path

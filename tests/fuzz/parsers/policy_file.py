@@ -3,8 +3,6 @@
 As a command's `WORKLOAD[@HOST]`, they split without losing a character.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from meshnet.containers.selectors import parse_workload, strip_host

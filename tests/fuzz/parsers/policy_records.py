@@ -1,7 +1,5 @@
 """Any bytes parse as a policy record without an exception, and what was understood round-trips."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 

@@ -3,8 +3,6 @@
 The plan lists messages from two peers, interleaved with sends and timer expiries.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import product
 

@@ -1,7 +1,5 @@
 """Any entries parse as a peer record that round-trips, or raise MalformedError."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from fuzz.plan import Plan, pack_sized

@@ -4,8 +4,6 @@ The body is also passed to a `Gossip` instance that holds the fragments that som
 those seeds may take effect.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 

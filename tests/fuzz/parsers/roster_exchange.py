@@ -4,8 +4,6 @@ The first byte selects the two ends. Each step then sends a message with any bod
 record whole or in parts, echoes the digest or the summary, toggles backpressure, or lets time pass.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from fuzz.plan import Plan, pack_sized

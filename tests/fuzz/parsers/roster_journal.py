@@ -3,8 +3,6 @@
 The first byte selects whether the journal starts with the owner. Sized records follow.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Any roster message round-trips or is malformed, and a JOIN verifies only if it was signed."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 

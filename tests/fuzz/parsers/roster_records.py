@@ -1,7 +1,5 @@
 """Any bytes are a roster record that verifies only if it was signed, or are malformed."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Any request on the roster's topic is answered or refused, and stores only authentic records."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from functools import partial

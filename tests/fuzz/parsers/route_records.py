@@ -1,7 +1,5 @@
 """Any key and record parse as a subnet route safely, and what was understood round-trips."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from meshnet.features.routes import model

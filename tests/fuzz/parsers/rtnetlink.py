@@ -1,7 +1,5 @@
 """Netlink message and attribute parsing always terminates and stays within its input."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 

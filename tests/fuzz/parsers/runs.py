@@ -4,8 +4,6 @@ The plan lists one session's datagrams with arbitrary plaintexts, encrypted or n
 coalesced as by GRO, with missing or duplicate counters. Another peer announces one MAC address.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 

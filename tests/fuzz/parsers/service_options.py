@@ -1,7 +1,5 @@
 """Any text is a service's options that round-trip, or is refused with one printable line."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from meshnet.features.services import syntax

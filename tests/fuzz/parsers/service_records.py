@@ -1,7 +1,5 @@
 """Any bytes parse as a service's key or record safely, and what was understood round-trips."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Iterator

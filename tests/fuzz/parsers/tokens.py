@@ -1,7 +1,5 @@
 """Any text is at most one of a token, an owner and a recovery key, and no error quotes it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from meshnet.wire import tokens

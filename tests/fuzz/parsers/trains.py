@@ -3,8 +3,6 @@
 The plan lists one session's trains with arbitrary plaintexts, and a fault of the underlay for each.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from fuzz.plan import Plan, pack_sized

@@ -1,7 +1,5 @@
 """Any bytes parse as a NAT traversal message that round-trips, or raise MalformedError."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from meshnet.core.nat import messages

@@ -3,8 +3,6 @@
 The plan lists parts from two peers. The subscriber of the topic `slow` is backlogged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from fuzz.plan import Plan, pack_sized

@@ -1,7 +1,5 @@
 """Any lines from a host yield a JSON-serialisable view model, and no packet sample raises."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 

@@ -3,8 +3,6 @@
 `_LIMITS` names what grows by design. Any size that it omits must return to zero.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections import Counter, defaultdict, deque

@@ -1,7 +1,5 @@
 """A fleet of simulated hosts, and the commands that its operator runs."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

@@ -1,7 +1,5 @@
 """A seeded history, in which every host is replaced once per generation, between other faults."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Iterator, Sequence

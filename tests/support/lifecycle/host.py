@@ -1,7 +1,5 @@
 """A simulated machine: a state directory, containers, and the real node."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

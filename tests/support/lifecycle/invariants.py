@@ -9,8 +9,6 @@
 - ``errors``: no node exits or logs an error, and no command fails.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 

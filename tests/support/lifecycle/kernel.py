@@ -3,8 +3,6 @@
 The replacement is permanent, so only the process of a simulation may call `install_fakes`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

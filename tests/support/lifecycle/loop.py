@@ -1,7 +1,5 @@
 """An event loop on virtual time, without threads, whose order of callbacks is reproducible."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import itertools

@@ -1,7 +1,5 @@
 """An in-memory underlay with delay, datagram loss and partitions, behind the socket API."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import errno

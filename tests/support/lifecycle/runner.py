@@ -3,8 +3,6 @@
 The seed is also that process's PYTHONHASHSEED, and no earlier test has filled its caches.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import inspect

@@ -4,8 +4,6 @@ The expected values are model-labelled from the documentation that README.md cit
 derived from the oracle. Every connection that a case does not list as blocked must be allowed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import product
 from typing import Any, NamedTuple

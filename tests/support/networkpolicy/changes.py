@@ -1,7 +1,5 @@
 """Random facts of every kind for the policy engine of the node n1, on a small set of keys."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from functools import partial

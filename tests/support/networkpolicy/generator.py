@@ -3,8 +3,6 @@
 The vocabularies are small, so that selectors, blocks and ports often match and often overlap.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 from support.networkpolicy.cases import NODES, Object, block, build_object

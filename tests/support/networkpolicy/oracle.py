@@ -7,8 +7,6 @@ An end of a connection is ``NAMESPACE/POD``, a node's name, or an IP address, wh
 current holder. README.md lists the rules, their sources, and what the specification leaves open.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Maps the oracle's clusters onto a mesh: the nodes' overlay addresses, and the engine's facts."""
 
-from __future__ import annotations
-
 import copy
 import json
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Commands accept the names and argument forms that users of Docker and kubectl type."""
 
-from __future__ import annotations
-
 import pytest
 from click.testing import CliRunner
 

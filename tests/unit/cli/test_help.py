@@ -1,7 +1,5 @@
 """What an operator reads in ``--help`` is complete."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The `Amount` parameter type."""
 
-from __future__ import annotations
-
 import click
 import pytest
 

@@ -1,7 +1,5 @@
 """Responses from other hosts are untrusted, and are sanitised before they reach the terminal."""
 
-from __future__ import annotations
-
 import json
 import socket
 import threading

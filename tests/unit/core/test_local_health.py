@@ -1,7 +1,5 @@
 """A node with event-loop lag extends its timeouts."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.core.local_health import MAX_LAG_S, RESPONSE_LAG_FACTOR, LocalHealth

@@ -1,7 +1,5 @@
 """Keyed deadlines: one per key, each returned once and in order."""
 
-from __future__ import annotations
-
 from meshnet.core.timers import Timers, floor_to_second
 
 

@@ -1,7 +1,5 @@
 """Token buckets enforce their rate and burst, in a bounded table."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

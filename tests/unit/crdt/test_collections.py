@@ -1,7 +1,5 @@
 """The CRDT maps are read-only `Mapping`s and `OrSet` is a `Set`, also during updates."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
 from typing import Any

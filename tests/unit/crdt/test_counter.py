@@ -1,7 +1,5 @@
 """Tests of the PN-counter CRDT."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.crdt.base import MAX_COUNTER, CounterExhausted, ValueChange

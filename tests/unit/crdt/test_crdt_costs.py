@@ -1,8 +1,6 @@
 """Tests that an update's cost, in executed lines and allocated bytes, is independent of state
 size."""
 
-from __future__ import annotations
-
 import functools
 import gc
 import tracemalloc

@@ -1,7 +1,5 @@
 """Tests that the CRDT mutators and accessors in docs/guides/library.md match the code."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from typing import Any

@@ -1,7 +1,5 @@
 """Edge cases of `DotContext`. tests/property/test_dot_context_model.py covers the rest."""
 
-from __future__ import annotations
-
 from meshnet.crdt.dots import Dot, DotContext, DotRange, Origin
 from support.samples import ALICE
 

@@ -1,7 +1,5 @@
 """Tests of the ordering and retirement of incarnations."""
 
-from __future__ import annotations
-
 from meshnet.crdt.dots import Origin
 from meshnet.crdt.incarnations import RETAINED_INCARNATIONS, IncarnationIndex
 from support.samples import ALICE, BOB

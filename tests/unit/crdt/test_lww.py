@@ -1,7 +1,5 @@
 """Tests of the last-writer-wins register and map."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.crdt.base import (

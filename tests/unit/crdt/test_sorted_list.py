@@ -1,7 +1,5 @@
 """Tests of `SortedList`: ordering under random updates, and bounded chunk size."""
 
-from __future__ import annotations
-
 import random
 from bisect import bisect_left, bisect_right
 

@@ -1,7 +1,5 @@
 """Which backends the balancer's compiler selects, and which conntrack entries it invalidates."""
 
-from __future__ import annotations
-
 from collections import Counter
 from ipaddress import ip_address
 

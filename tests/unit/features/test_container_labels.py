@@ -1,7 +1,5 @@
 """Selection of the container labels that are replicated to all hosts."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

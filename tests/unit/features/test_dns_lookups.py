@@ -1,7 +1,5 @@
 """The DNS server reports a look-up once if all forms of its name fail, and otherwise never."""
 
-from __future__ import annotations
-
 import itertools
 
 import dns.message

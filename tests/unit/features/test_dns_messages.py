@@ -1,7 +1,5 @@
 """EDNS in the DNS server's error responses, and the truncation of relayed responses."""
 
-from __future__ import annotations
-
 import dns.flags
 import dns.message
 import dns.opcode

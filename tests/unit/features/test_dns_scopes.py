@@ -1,7 +1,5 @@
 """Which records answer a shared name: scopes, health, hosts, host names and qualified names."""
 
-from __future__ import annotations
-
 from ipaddress import ip_address
 
 import dns.message

@@ -1,7 +1,5 @@
 """What the DNS server answers for services: VIPs, backends, SRV and PTR records, and scopes."""
 
-from __future__ import annotations
-
 from ipaddress import ip_address
 
 import dns.flags

@@ -1,7 +1,5 @@
 """A former address goes only to the container that has provably requested an address."""
 
-from __future__ import annotations
-
 import asyncio
 from ipaddress import ip_network
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Which exited containers the node starts. The errors are those of Docker 20.10 and 28.5."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.features.docker import restarter

@@ -1,7 +1,5 @@
 """The standby's handover of the plugin socket, and its responses."""
 
-from __future__ import annotations
-
 import json
 import socket
 import tempfile

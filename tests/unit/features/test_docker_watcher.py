@@ -1,7 +1,5 @@
 """The Docker driver's use of dockerd's watcher, and the name collisions that it reports."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from unittest.mock import AsyncMock, Mock

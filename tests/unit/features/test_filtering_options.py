@@ -1,7 +1,5 @@
 """The node refuses the options for egress NAT and filtering that it could not obey."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.errors import ConfigError

@@ -1,7 +1,5 @@
 """The node refuses flow cache options that it cannot obey."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.errors import ConfigError

@@ -1,7 +1,5 @@
 """`FreeList` reuses addresses as late as possible, and its memory does not grow with churn."""
 
-from __future__ import annotations
-
 import tracemalloc
 
 import pytest

@@ -1,7 +1,5 @@
 """The selection of a container's DNS names, and the warnings about the others."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.features.endpoints import Entry

@@ -1,7 +1,5 @@
 """Troubles become Kubernetes Events that are deduplicated, rate-limited and bounded."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """The API helper's queue of facts for the policy engine."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.features.kubernetes.api import feed

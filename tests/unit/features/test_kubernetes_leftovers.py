@@ -1,7 +1,5 @@
 """The advice about Flannel's leftovers, on a host whose kernel state is faked."""
 
-from __future__ import annotations
-
 from ipaddress import ip_network
 from pathlib import Path
 from types import SimpleNamespace

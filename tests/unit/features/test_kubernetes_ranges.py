@@ -1,7 +1,5 @@
 """Tests the parsing of the cluster's ranges, and the troubles that they cause."""
 
-from __future__ import annotations
-
 from ipaddress import ip_network
 
 import pytest

@@ -1,7 +1,5 @@
 """The records of Kubernetes objects, the API settings, and the messages of the API helper."""
 
-from __future__ import annotations
-
 from ipaddress import ip_address
 from pathlib import Path
 

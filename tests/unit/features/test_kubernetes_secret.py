@@ -1,7 +1,5 @@
 """Tests how a node interprets the Secret, and when a rotation may continue."""
 
-from __future__ import annotations
-
 import base64
 import os
 

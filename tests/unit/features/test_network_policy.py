@@ -1,7 +1,5 @@
 """What a NetworkPolicy from a later version of the API allows. The oracle covers today's."""
 
-from __future__ import annotations
-
 import json
 from ipaddress import ip_network
 

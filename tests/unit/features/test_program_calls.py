@@ -1,7 +1,5 @@
 """The request of `meshnet.join`, and the calls between a program and its peer process."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """Parsing of the host's resolv.conf, and editing and restoring a container's."""
 
-from __future__ import annotations
-
 import os
 import resource
 from pathlib import Path

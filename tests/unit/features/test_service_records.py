@@ -1,7 +1,5 @@
 """A service's record round-trips, and a peer's invalid record is skipped as far as necessary."""
 
-from __future__ import annotations
-
 import json
 from ipaddress import IPv4Address, ip_address, ip_network
 

@@ -1,7 +1,5 @@
 """The log of refused flows opens what commit f913b7c8 wrote, and survives a damaged file."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from meshnet.features.policy.enforcer.refusals import RefusalLog

@@ -1,7 +1,5 @@
 """The limits on the tombstones of stopped containers."""
 
-from __future__ import annotations
-
 from meshnet.crdt.dots import Origin
 from meshnet.features.endpoints import Entry, stopped
 from meshnet.features.endpoints.table import EndpointTable

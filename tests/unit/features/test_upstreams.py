@@ -1,7 +1,5 @@
 """Ordering, loop detection and failure reporting of upstream DNS servers."""
 
-from __future__ import annotations
-
 import random
 
 from meshnet.features.dns.server.upstreams import (

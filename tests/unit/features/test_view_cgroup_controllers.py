@@ -1,7 +1,5 @@
 """A missing cgroup controller removes only its own figures from a container's usage."""
 
-from __future__ import annotations
-
 from collections import Counter
 from types import SimpleNamespace
 

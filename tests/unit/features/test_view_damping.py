@@ -1,7 +1,5 @@
 """Short-lived processes and sockets do not change a container's fact."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from meshnet.features.view import Listener

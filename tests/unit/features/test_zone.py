@@ -1,7 +1,5 @@
 """The DNS server's authoritative responses. dnspython builds the queries and parses the results."""
 
-from __future__ import annotations
-
 import struct
 from collections import Counter
 

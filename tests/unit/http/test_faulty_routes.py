@@ -1,7 +1,5 @@
 """A faulty route handler does not affect other requests."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`Request.read` parses a request into a value, or names the invalid field in one line."""
 
-from __future__ import annotations
-
 from typing import Any, Literal
 
 import pytest

@@ -1,7 +1,5 @@
 """Every parameter of a request that changes state is applied, or the request is refused."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

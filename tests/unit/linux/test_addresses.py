@@ -1,7 +1,5 @@
 """Tests for selecting the addresses to advertise. The netns tests cover adding and removing."""
 
-from __future__ import annotations
-
 import ipaddress
 
 from meshnet.linux.addresses import HostAddress, most_useful

@@ -1,7 +1,5 @@
 """The eBPF assembler's encodings (RFC 9669)."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.linux.bpf.assembler import (

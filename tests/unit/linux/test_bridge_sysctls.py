@@ -1,7 +1,5 @@
 """The process that loads br_netfilter keeps the host's other bridges as they were."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.linux.firewall.br_netfilter import SYSCTL_NAMES, choose_sysctl_values

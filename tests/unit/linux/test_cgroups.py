@@ -1,7 +1,5 @@
 """Finding a container's cgroups in the layouts of each runtime, cgroup driver and version."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for identifying the overlay's devices in various device stacks."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.ids import PeerName

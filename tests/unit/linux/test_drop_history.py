@@ -1,7 +1,5 @@
 """Which drops of plaintext make a node encrypt, although the route lookup permits plaintext."""
 
-from __future__ import annotations
-
 from ipaddress import ip_address
 
 from meshnet.linux.plaintext_guard import DropHistory

@@ -1,7 +1,5 @@
 """ESP over IPv6 sends only on a kernel that is known to lack the offload."""
 
-from __future__ import annotations
-
 import gzip
 import os
 

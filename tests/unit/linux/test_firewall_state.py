@@ -1,7 +1,5 @@
 """The difference between firewall states, and the conntrack entries that it invalidates."""
 
-from __future__ import annotations
-
 from ipaddress import ip_address, ip_network
 
 import pytest

@@ -1,7 +1,5 @@
 """The flow cache's table, with a file for its slots and dictionaries for its BPF hash maps."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,7 +1,5 @@
 """The fwmark table distinguishes a missing kernel feature from a transient failure."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 from unittest.mock import Mock

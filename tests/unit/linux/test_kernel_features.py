@@ -1,7 +1,5 @@
 """The probes of kernel features, and the advice for a host that lacks one."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.linux import kernel

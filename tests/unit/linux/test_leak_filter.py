@@ -1,7 +1,5 @@
 """The fast path's leak filter on a kernel that rejects its rules."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 import time

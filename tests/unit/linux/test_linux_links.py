@@ -1,7 +1,5 @@
 """Tests for the MAC addresses of a node's bridge ports."""
 
-from __future__ import annotations
-
 from meshnet.linux.links import generate_port_mac
 
 

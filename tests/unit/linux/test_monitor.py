@@ -1,7 +1,5 @@
 """Tests for parsing rtnetlink notifications. The netns tests cover when the kernel sends them."""
 
-from __future__ import annotations
-
 import errno
 import ipaddress
 import os

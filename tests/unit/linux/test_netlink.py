@@ -1,7 +1,5 @@
 """Tests for netlink encoding and exchanges. The netns tests cover the real kernel."""
 
-from __future__ import annotations
-
 import errno
 import inspect
 import os

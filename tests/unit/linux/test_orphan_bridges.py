@@ -1,7 +1,5 @@
 """Tests for deciding from a host's device list which orphaned bridges to keep or delete."""
 
-from __future__ import annotations
-
 import ipaddress
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the state left in systemd-resolved when configuring it fails."""
 
-from __future__ import annotations
-
 from ipaddress import ip_address
 
 import pytest

@@ -1,7 +1,5 @@
 """The polling interval of `ChangeWatcher`."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -1,7 +1,5 @@
 """A node refuses to start on architectures with different kernel constants."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The limits, the allow-list and the file handling of `meshnet report --bundle`."""
 
-from __future__ import annotations
-
 import errno
 import io
 import json

@@ -1,7 +1,5 @@
 """The garbage collector skips long-lived objects, and still frees short-lived cycles."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import weakref

@@ -1,7 +1,5 @@
 """The MTU of a TAP device on a bridge that the node does not own."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the journal format: torn writes, corruption and forged groups."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 

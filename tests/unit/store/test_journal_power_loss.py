@@ -1,7 +1,5 @@
 """Fault sequences that random tests rarely generate, each run with many seeds of the fake disk."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 

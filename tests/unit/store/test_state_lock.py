@@ -1,7 +1,5 @@
 """Other users cannot take the lock of a state directory."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

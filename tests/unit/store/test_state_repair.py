@@ -1,7 +1,5 @@
 """A node's state directory opens with any file empty or truncated, and keeps the damaged file."""
 
-from __future__ import annotations
-
 import os
 from ipaddress import ip_address
 from pathlib import Path

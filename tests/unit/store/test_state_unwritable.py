@@ -1,7 +1,5 @@
 """A node's state opens on a full or read-only disk, and no counter value is used twice."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,7 +1,5 @@
 """A wipe distinguishes a state directory that is missing from one that is inaccessible."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

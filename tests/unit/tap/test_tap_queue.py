@@ -1,7 +1,5 @@
 """Tests for a TAP queue that is passed to a worker process."""
 
-from __future__ import annotations
-
 from meshnet.ports import Offload
 from meshnet.tap.device import TapQueue
 

@@ -1,7 +1,5 @@
 """The virtual clock runs actions in order, and detects livelocks."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.testing.clock import Clock, TimeStandsStillError

@@ -1,7 +1,5 @@
 """The conformance checks detect each violation, shown with deliberately broken fakes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 

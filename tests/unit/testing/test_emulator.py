@@ -1,7 +1,5 @@
 """Each impairment of the network emulator has its documented effect, at the configured rate."""
 
-from __future__ import annotations
-
 import itertools
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The CRDT law checks detect and name each violation, shown with deliberately broken types."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from typing import Self

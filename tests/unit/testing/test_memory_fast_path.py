@@ -1,7 +1,5 @@
 """`MemoryFastPath` conforms to the `FastPath` interface."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

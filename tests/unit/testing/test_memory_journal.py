@@ -1,7 +1,5 @@
 """`MemoryJournal` reproduces the failure modes of a real disk."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.errors import StateError

@@ -1,7 +1,5 @@
 """`SeededRng` produces reproducible, independent random streams."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Tests that the test kit's examples run, and that its documentation covers its public names."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Cipher negotiation and the per-machine preference order."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

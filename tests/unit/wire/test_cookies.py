@@ -1,7 +1,5 @@
 """MAC1 and MAC2 bind a handshake initiation to a key, a source address and a time."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

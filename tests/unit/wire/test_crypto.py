@@ -1,7 +1,5 @@
 """Every verification failure raises AuthenticationError, whatever the input."""
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 

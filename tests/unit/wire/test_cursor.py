@@ -1,7 +1,5 @@
 """The cursor bounds-checks every read and rejects unsafe strings."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.wire.cursor import Cursor, MalformedError, pack_text

@@ -1,7 +1,5 @@
 """The datagram format: a fixed header, and parts that are accepted or rejected together."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.wire.cursor import MalformedError

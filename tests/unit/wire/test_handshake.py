@@ -1,7 +1,5 @@
 """The two-datagram data-session handshake, and its handling of forgeries."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.errors import AuthenticationError

@@ -1,7 +1,5 @@
 """Identities: domain-separated signatures, hidden secrets and resistance to impersonation."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.errors import AuthenticationError

@@ -1,7 +1,5 @@
 """In-place AEAD: isolation between sessions and threads, and key erasure."""
 
-from __future__ import annotations
-
 import gc
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The link protocol: authentication, rejection reasons, framing and closing."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.errors import CloseCode, LocalProtocolError, RemoteProtocolError

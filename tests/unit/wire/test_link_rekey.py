@@ -1,7 +1,5 @@
 """A link can rekey at any point in the stream without losing or reordering records."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Link messages: unknown types are skipped, and invalid ones are malformed."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.wire.cursor import MalformedError

@@ -3,8 +3,6 @@
 tests/vectors/test_noise_vectors.py checks conformance to the specification.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

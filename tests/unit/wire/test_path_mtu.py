@@ -1,7 +1,5 @@
 """Path MTU discovery against simulated paths of varying and changing MTU."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

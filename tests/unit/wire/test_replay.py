@@ -1,7 +1,5 @@
 """The replay window accepts each counter once, in any order within the window."""
 
-from __future__ import annotations
-
 import pickle
 from itertools import product
 

@@ -1,7 +1,5 @@
 """Sender keys are signed for one network and process instance, and never reuse a counter."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.errors import AuthenticationError

@@ -1,7 +1,5 @@
 """Session encryption: every byte is authenticated, and no nonce repeats."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.errors import AuthenticationError

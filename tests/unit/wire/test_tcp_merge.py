@@ -1,7 +1,5 @@
 """Merged super-frames equal the one that the kernel would have built, and nothing else merges."""
 
-from __future__ import annotations
-
 import copy
 import struct
 from random import Random

@@ -1,7 +1,5 @@
 """`GroMonitor` disables GRO only when coalescing is at fault, and only temporarily."""
 
-from __future__ import annotations
-
 from meshnet.aio.net.gro import (
     DISABLED_S,
     FAILURE_WINDOW_S,

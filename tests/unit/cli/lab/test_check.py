@@ -1,7 +1,5 @@
 """Tests for the output of `meshnet lab run --check` and `meshnet lab heal`."""
 
-from __future__ import annotations
-
 import io
 import re
 

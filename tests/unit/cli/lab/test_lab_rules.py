@@ -1,7 +1,5 @@
 """Tests for lab partitions and for the nftables rules of the hub and the NAT gateways."""
 
-from __future__ import annotations
-
 from meshnet.cli.lab.nat import build_gateway_rules, gateway_ipv4, inside_ipv4
 from meshnet.cli.lab.partitions import Partitions, build_hub_rules
 

@@ -1,7 +1,5 @@
 """Tests for the emulated link's delay, rate limit, ordering and bounded queue."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

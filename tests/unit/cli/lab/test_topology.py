@@ -1,7 +1,5 @@
 """Tests for dial targets and reachability in lab topologies with hosts behind NAT."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.cli.lab.topology import (

@@ -1,7 +1,5 @@
 """Broadcast handling at one peer: delivery, relaying, key requests and limits."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.core.datapath import broadcast, sender_keys

@@ -1,7 +1,5 @@
 """Super-frames in a mesh, including those for a relayed peer."""
 
-from __future__ import annotations
-
 import struct
 import tracemalloc
 from collections.abc import Callable, Sequence

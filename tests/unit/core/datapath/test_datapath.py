@@ -1,7 +1,5 @@
 """One peer's data path: what it sends, delivers and counts."""
 
-from __future__ import annotations
-
 from ipaddress import IPv4Address
 
 import pytest

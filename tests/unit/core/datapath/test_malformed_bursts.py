@@ -1,7 +1,5 @@
 """Malformed or stale bursts: each datagram is handled as it would be alone, and nothing raises."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

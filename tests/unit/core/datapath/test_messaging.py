@@ -1,7 +1,5 @@
 """Reliable messages are delivered once and acknowledged, or fail with a reason."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.aio.messaging import MAX_SENDERS

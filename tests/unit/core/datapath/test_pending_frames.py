@@ -1,7 +1,5 @@
 """Frames awaiting a session: ordering, per-peer and total limits, and expiry."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

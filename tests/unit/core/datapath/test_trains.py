@@ -1,7 +1,5 @@
 """Trains deliver TCP packets whole and once, and nothing unauthenticated affects them."""
 
-from __future__ import annotations
-
 import copy
 import struct
 from random import Random

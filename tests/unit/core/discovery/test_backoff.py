@@ -1,7 +1,5 @@
 """Dial backoff grows with each failure up to a ceiling, and has jitter."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.core.discovery.backoff import (

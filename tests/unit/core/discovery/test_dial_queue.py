@@ -1,7 +1,5 @@
 """Dial scheduling and concurrency limits."""
 
-from __future__ import annotations
-
 import itertools
 
 from meshnet.core.discovery.dial_queue import LAZY_INTERVAL_S, MAX_DIALS

@@ -1,7 +1,5 @@
 """The link-count thresholds keep their order for every --degree."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.core.discovery.link_limits import (

@@ -1,7 +1,5 @@
 """Neighbour selection: each peer's dial priority is wanted, unneeded or unreachable."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.core.discovery.backoff import MAX_DIAL_BACKOFF_S

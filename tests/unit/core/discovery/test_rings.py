@@ -1,7 +1,5 @@
 """Ring links are few and symmetric, and keep a mesh connected."""
 
-from __future__ import annotations
-
 import hashlib
 import random
 from collections.abc import Mapping, Set

@@ -1,7 +1,5 @@
 """Target selection, backoff and dial outcomes, under a test-controlled clock."""
 
-from __future__ import annotations
-
 import itertools
 
 from meshnet.core.discovery.backoff import (

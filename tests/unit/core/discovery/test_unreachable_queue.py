@@ -1,7 +1,5 @@
 """Pacing of dials to unreachable peers."""
 
-from __future__ import annotations
-
 from meshnet.core.discovery.backoff import MAX_DIALS_PER_S
 from meshnet.core.discovery.dial_queue import (
     BOOST_S,

@@ -1,7 +1,5 @@
 """Troubles appear when simulated hosts have a fault, and clear when it is fixed."""
 
-from __future__ import annotations
-
 from ipaddress import IPv4Address
 
 import pytest

@@ -1,7 +1,5 @@
 """One engine against a scripted peer: admission, record handling and reports."""
 
-from __future__ import annotations
-
 import json
 from typing import get_type_hints
 

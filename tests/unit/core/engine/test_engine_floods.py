@@ -1,7 +1,5 @@
 """Floods from unauthenticated sources cost little and do not lock out genuine peers."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

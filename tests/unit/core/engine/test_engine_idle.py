@@ -1,7 +1,5 @@
 """An idle engine wakes rarely, however many peers it has."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.core.sessions.prober import KEEPALIVE_S

@@ -1,7 +1,5 @@
 """MAC address announcements between complete engines."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.core.gossip.state.replica import Replica

@@ -5,8 +5,6 @@ truncated, extended, and in a hundred mutations that include extreme lengths. A 
 closes the link that delivered it (wire.md section 6.3); nothing else closes anything.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Complete engines under virtual time form a mesh and keep it connected."""
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 from collections import Counter

@@ -1,7 +1,5 @@
 """Multiple PSKs: the first is offered, all are accepted, and they can change at run time."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -3,8 +3,6 @@
 The tests run complete engines under virtual time, and intercept every `Session.seal` call.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

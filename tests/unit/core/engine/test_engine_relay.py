@@ -1,7 +1,5 @@
 """Peers without a direct path communicate via relays, which cannot read the traffic."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

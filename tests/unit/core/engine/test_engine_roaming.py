@@ -1,7 +1,5 @@
 """Roaming: only the source of a peer's newest authenticated datagram changes its address."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.core.sessions.manager import ROAM_INTERVAL_S

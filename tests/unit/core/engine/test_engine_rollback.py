@@ -1,7 +1,5 @@
 """A peer whose state is rolled back loses no data that the mesh still holds."""
 
-from __future__ import annotations
-
 import copy
 
 import pytest

@@ -1,7 +1,5 @@
 """Configured targets on a running engine: forgetting them, reporting them, and the link limit."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from meshnet.errors import CloseCode

@@ -1,7 +1,5 @@
 """Frames are unencrypted only if both ends trust each other's address."""
 
-from __future__ import annotations
-
 import ipaddress
 
 import pytest

@@ -1,7 +1,5 @@
 """Every event type is either counted or explicitly excluded."""
 
-from __future__ import annotations
-
 from typing import get_args
 
 from meshnet.core.engine.event_counters import _COUNTED, EventCounts

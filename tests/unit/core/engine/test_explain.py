@@ -1,7 +1,5 @@
 """Every cause of `meshnet explain`, reproduced with simulated peers."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 from typing import Any

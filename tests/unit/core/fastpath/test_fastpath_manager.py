@@ -1,7 +1,5 @@
 """Fast-path negotiation, heartbeats and fallback between two peers."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import os

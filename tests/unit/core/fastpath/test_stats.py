@@ -1,7 +1,5 @@
 """Totals are monotonic even when the kernel's counters reset."""
 
-from __future__ import annotations
-
 from meshnet.core.fastpath.flows import Totals
 
 

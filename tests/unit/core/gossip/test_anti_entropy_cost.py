@@ -1,7 +1,5 @@
 """Tests that the cost of anti-entropy depends on the difference, not on the size of the state."""
 
-from __future__ import annotations
-
 import functools
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a large fragment is fetched and kept current while its writer keeps writing."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.core.gossip.state.codec import pack_behind, parse_delta

@@ -1,7 +1,5 @@
 """Tests of value recomputation, which runs in batches and takes effect atomically."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that restarts and removals leave only bounded state at a neighbour."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.core.gossip.state.events import Changed, Synced

@@ -1,7 +1,5 @@
 """Both ends must choose the same one of two duplicate links."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -1,7 +1,5 @@
 """Link pruning and eviction, tested with scripted peers."""
 
-from __future__ import annotations
-
 from meshnet.core.links.pruning import MIN_UNWANTED_S, REQUEST_INTERVAL_S, ROUND_S
 from meshnet.errors import CloseCode
 from meshnet.events import LinkLost

@@ -1,7 +1,5 @@
 """Absence tracking and lease expiry of unreachable peers."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.core.membership.leases import LEASE_JITTER, Leases

@@ -1,7 +1,5 @@
 """Incremental reading of other peers' MAC lists while they keep changing."""
 
-from __future__ import annotations
-
 from meshnet.core.gossip.state.merkle import EMPTY, MerkleTree
 from meshnet.core.membership.mac_table import MAX_MACS_PER_PEER, MacLists
 from meshnet.core.switch.mac_owners import MacOwners, pack_moves

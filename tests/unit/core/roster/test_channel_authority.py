@@ -1,7 +1,5 @@
 """Who may write a locked mesh's channels, and when a frozen fragment ends (wire.md section 8.6)."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.core.gossip.state.merkle import MerkleTree

@@ -1,7 +1,5 @@
 """The limits on a peer that knows the owner, but that a locked mesh has not admitted."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import pytest

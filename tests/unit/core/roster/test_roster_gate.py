@@ -1,7 +1,5 @@
 """Each step of the roster exchange (wire.md section 8.3), on links without encryption."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

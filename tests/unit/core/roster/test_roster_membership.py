@@ -1,7 +1,5 @@
 """An example for each clause of the roster's five rules (wire.md section 8.4)."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.core.roster import rules

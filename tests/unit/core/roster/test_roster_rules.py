@@ -1,7 +1,5 @@
 """The roster's rules that the model omits: quotas, expiry, nicknames and restarts."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import pytest

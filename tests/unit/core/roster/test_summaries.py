@@ -1,7 +1,5 @@
 """A summary shortens the exchange between members, and never withholds a record."""
 
-from __future__ import annotations
-
 from hashlib import blake2s
 
 import pytest

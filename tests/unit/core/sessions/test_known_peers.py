@@ -1,7 +1,5 @@
 """Lookup of reachable peers by name and by Noise static key."""
 
-from __future__ import annotations
-
 from meshnet.core.sessions.known_peers import KnownPeer, KnownPeers
 from meshnet.core.topology.records import MANY_CHANNELS, Description, PeerRecord
 from meshnet.ids import PeerName

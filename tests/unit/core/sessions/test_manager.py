@@ -1,7 +1,5 @@
 """Session establishment, replay protection, probing and recovery."""
 
-from __future__ import annotations
-
 import ipaddress
 import itertools
 from collections import deque

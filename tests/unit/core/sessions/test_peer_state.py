@@ -1,7 +1,5 @@
 """The loss rate computed from recent probe outcomes."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.core.sessions.peer_state import LOSS_WINDOW_PROBES, OUTAGE_PROBES, PeerState

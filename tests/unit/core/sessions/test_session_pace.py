@@ -1,7 +1,5 @@
 """Handshakes are initiated in bounded batches when many peers become reachable together."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 from meshnet.core.gossip.state.codec import pack_delta

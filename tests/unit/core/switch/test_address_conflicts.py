@@ -1,7 +1,5 @@
 """Parsing of address claims from ARP and ND frames, and the disputes that they raise."""
 
-from __future__ import annotations
-
 from ipaddress import IPv4Address, IPv6Address
 
 import pytest

@@ -1,7 +1,5 @@
 """The format and schedule of address announcements."""
 
-from __future__ import annotations
-
 import socket
 import struct
 from ipaddress import IPv4Address, IPv6Address

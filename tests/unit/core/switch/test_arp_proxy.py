@@ -1,7 +1,5 @@
 """The ARP/ND proxy: which requests it answers, and the format of its replies."""
 
-from __future__ import annotations
-
 import tracemalloc
 from ipaddress import IPv4Address, IPv6Address, ip_address
 

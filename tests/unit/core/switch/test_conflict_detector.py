@@ -1,7 +1,5 @@
 """Probes distinguish an IP address conflict from a failover."""
 
-from __future__ import annotations
-
 from ipaddress import IPv4Address, IPv6Address
 
 import pytest

@@ -1,7 +1,5 @@
 """Ethernet frame size and address helpers."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.core.switch.ethernet import (

@@ -1,7 +1,5 @@
 """IP fragments reassemble into the original packet, using only the rules of RFC 791."""
 
-from __future__ import annotations
-
 import struct
 from random import Random
 

@@ -1,7 +1,5 @@
 """Election of a MAC address's owner among competing claims."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.core.switch.mac_owners import MacOwners, pack_moves, parse_moves

@@ -1,7 +1,5 @@
 """The source guard's quarantine queue."""
 
-from __future__ import annotations
-
 from meshnet.core.switch.quarantine import (
     MAX_BYTES,
     MAX_FRAMES,

@@ -1,7 +1,5 @@
 """Storm control: per-port flood limits and report throttling."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.core.switch import storm

@@ -1,7 +1,5 @@
 """The learning switch: forwarding, learning, ageing and frame validation."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.core.switch import switch as switch_module

@@ -1,7 +1,5 @@
 """Oversized packets are fragmented or rejected with a rate-limited ICMP error."""
 
-from __future__ import annotations
-
 import struct
 
 import pytest

@@ -1,7 +1,5 @@
 """The ARP/ND proxy answers for a service's VIP, which no host has."""
 
-from __future__ import annotations
-
 from unit.core.switch.test_arp_proxy import NOW, ProxyHarness, build_request, families
 
 from meshnet.core.switch.address_conflicts import Claim, parse_claim

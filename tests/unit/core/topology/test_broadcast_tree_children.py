@@ -1,7 +1,5 @@
 """Tests of `BroadcastTrees`: lazy computation, convergence and expiry."""
 
-from __future__ import annotations
-
 from meshnet.core.topology.broadcast_tree import CONVERGENCE_S, BroadcastTrees
 from meshnet.core.topology.graph import LinkGraph
 from meshnet.ids import PeerName

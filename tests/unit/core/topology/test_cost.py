@@ -1,7 +1,5 @@
 """Tests of `CostMeter`: real changes are announced promptly, and noise is not."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 

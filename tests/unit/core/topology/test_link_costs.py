@@ -1,7 +1,5 @@
 """Tests of `LinkCosts`: per-link costs and the rate limit on their announcements."""
 
-from __future__ import annotations
-
 from meshnet.core.topology.cost import HOP_COST, NO_UDP_COST, LinkCosts, step_to_cost
 from support.samples import ALICE, BOB
 

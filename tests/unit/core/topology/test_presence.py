@@ -1,7 +1,5 @@
 """Tests of `find_present_peers`, including a comparison with a naive model."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """Tests that a peer record with too many links is ignored."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.core.gossip.state.merkle import MerkleTree

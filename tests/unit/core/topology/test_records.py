@@ -1,7 +1,5 @@
 """Tests of peer records: round trips, forward compatibility and validation."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

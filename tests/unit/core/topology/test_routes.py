@@ -1,7 +1,5 @@
 """Example-based tests of `RouteTable`. `tests/property/test_routes_model.py` has the properties."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """Lane negotiation gives both ends matching keys and never reuses a key."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.core.counters import Counters

@@ -1,7 +1,5 @@
 """Workers forward cached flows over lanes, and punt everything else to their node."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.core.workers.worker import MAX_PROBE_ATTEMPTS, PROBE_INTERVAL_S, REFRESH_S

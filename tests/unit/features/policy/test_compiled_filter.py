@@ -1,7 +1,5 @@
 """What the compiled filter table does with a packet."""
 
-from __future__ import annotations
-
 from ipaddress import ip_network
 
 import pytest

@@ -1,7 +1,5 @@
 """What the compiled port guards do with a frame."""
 
-from __future__ import annotations
-
 from ipaddress import ip_address
 
 import pytest

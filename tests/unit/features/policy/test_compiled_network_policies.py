@@ -1,7 +1,5 @@
 """The rules that each NetworkPolicy of the truth table compiles to give that table's verdicts."""
 
-from __future__ import annotations
-
 import json
 from functools import cache
 from random import Random

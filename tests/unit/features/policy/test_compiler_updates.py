@@ -1,7 +1,5 @@
 """How the compiler combines policies, and follows the changes of policies and workloads."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.features.policy.model import (

@@ -1,7 +1,5 @@
 """How the policy engine turns facts into workloads, policies and its status."""
 
-from __future__ import annotations
-
 import json
 import tomllib
 from ipaddress import ip_address

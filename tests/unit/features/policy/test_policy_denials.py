@@ -1,7 +1,5 @@
 """The enforcer reports new refusals of unicast flows, by overlay address and within limits."""
 
-from __future__ import annotations
-
 from ipaddress import ip_address
 
 import pytest

@@ -1,7 +1,5 @@
 """Which host holds an address that several endpoint records list."""
 
-from __future__ import annotations
-
 from ipaddress import ip_address
 
 import pytest

@@ -1,7 +1,5 @@
 """Which picked-up connections the enforcer probes, and what it concludes from the replies."""
 
-from __future__ import annotations
-
 import struct
 from ipaddress import ip_address
 

@@ -1,7 +1,5 @@
 """What `apply`, `rm` and `suggest` make of the stored policies."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.errors import PolicyError

@@ -1,7 +1,5 @@
 """The replicated records of native policies, including those of a later release."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """The rules for a container's addresses and published ports on its runtime's own bridge."""
 
-from __future__ import annotations
-
 from ipaddress import ip_address
 
 import pytest

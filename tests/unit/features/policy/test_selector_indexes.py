@@ -1,7 +1,5 @@
 """The indexes find every match, and try only the candidates of a selector's rarest attribute."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 from meshnet.features.policy.engine.index import SelectorIndex, WorkloadIndex

@@ -1,7 +1,5 @@
 """The decisions of a backend's own node: labels, readiness, routes for checks, and run states."""
 
-from __future__ import annotations
-
 import asyncio
 from ipaddress import ip_address, ip_interface
 

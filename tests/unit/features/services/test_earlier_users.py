@@ -1,7 +1,5 @@
 """Only a user that had a port before it was published keeps it."""
 
-from __future__ import annotations
-
 import asyncio
 
 from meshnet.features.services.balancer.earlier_users import (

@@ -1,7 +1,5 @@
 """The report section, the metrics and the troubles of services."""
 
-from __future__ import annotations
-
 import asyncio
 from ipaddress import ip_address
 from types import SimpleNamespace

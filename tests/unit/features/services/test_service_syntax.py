@@ -1,7 +1,5 @@
 """The syntax of a service's options, and the resolution of the names that users type."""
 
-from __future__ import annotations
-
 from ipaddress import IPv4Address, ip_address, ip_network
 
 import pytest

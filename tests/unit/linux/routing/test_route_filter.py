@@ -1,7 +1,5 @@
 """Tests that the route dump filter keeps every chunk that may affect the overlay."""
 
-from __future__ import annotations
-
 import ipaddress
 import socket
 import struct

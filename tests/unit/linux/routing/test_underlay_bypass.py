@@ -1,7 +1,5 @@
 """Tests for routing to peers whose underlay addresses an overlay route covers."""
 
-from __future__ import annotations
-
 import errno
 import ipaddress
 import socket

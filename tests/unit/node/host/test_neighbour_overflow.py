@@ -1,7 +1,5 @@
 """When the kernel's count of neighbour table overflows is a trouble. tests/vm/ has real ones."""
 
-from __future__ import annotations
-
 import errno
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the diagnostics about conflicts between the overlay and the host's networks."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 

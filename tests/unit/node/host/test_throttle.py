@@ -1,7 +1,5 @@
 """Tests for throttling work that is slow on some hosts."""
 
-from __future__ import annotations
-
 from meshnet.node.host.throttle import Throttle
 
 

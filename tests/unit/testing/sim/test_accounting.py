@@ -1,7 +1,5 @@
 """Traffic accounting in the simulator, including headers and acknowledgements."""
 
-from __future__ import annotations
-
 from meshnet.testing import Cluster
 from meshnet.testing.sim.accounting import SEGMENT_BYTES, SentOnWire
 

@@ -1,7 +1,5 @@
 """The simulator's hosts, connections and disks, and its failure reports."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Fault schedules are reproducible, print as code, and end cleanly; the checks detect errors."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

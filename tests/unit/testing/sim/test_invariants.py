@@ -1,7 +1,5 @@
 """The simulator's invariant checker detects each violation."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.core.gossip.state.removals import MAX_REMOVALS

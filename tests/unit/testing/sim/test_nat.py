@@ -1,7 +1,5 @@
 """Mapping, filtering and expiry in the NAT emulator."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.ids import Endpoint

@@ -1,7 +1,5 @@
 """The packet trace decodes unencrypted headers, and limits its output."""
 
-from __future__ import annotations
-
 from meshnet.errors import CloseCode
 from meshnet.testing.emulator import Transport
 from meshnet.testing.sim.trace import Packet, Trace, describe_datagram, describe_stream

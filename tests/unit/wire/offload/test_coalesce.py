@@ -1,7 +1,5 @@
 """Which frames are coalesced, and that coalescing never alters a frame."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.wire.offload.coalesce import group_packets

@@ -1,7 +1,5 @@
 """Header prediction never changes what a burst means, and covers every range of a super-frame."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.wire.datagram import HEADER_BYTES, PartType

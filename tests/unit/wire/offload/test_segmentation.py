@@ -1,7 +1,5 @@
 """Super-frame segmentation, checked against an independent implementation of the RFCs."""
 
-from __future__ import annotations
-
 import struct
 
 import pytest

@@ -1,7 +1,5 @@
 """The transmit buffer segments a GSO packet only as its virtio header specifies."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.core.switch.ethernet import DEFAULT_OVERLAY_MTU

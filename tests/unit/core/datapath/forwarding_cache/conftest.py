@@ -4,8 +4,6 @@ Each test first warms the cache until frames bypass the switch. It then changes 
 very next frame must be handled as if nothing were cached.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from support.cached_flows import Flow, FlowReceiver

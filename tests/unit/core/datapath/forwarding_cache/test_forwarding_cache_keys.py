@@ -1,7 +1,5 @@
 """Cached flows never use keys that are removed, exhausted or expired."""
 
-from __future__ import annotations
-
 from meshnet.errors import DropReason
 from meshnet.wire.session import Session
 from support.cached_flows import (

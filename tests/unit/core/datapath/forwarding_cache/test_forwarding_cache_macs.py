@@ -1,7 +1,5 @@
 """Cached flows track the current location of their MAC addresses."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.core.cache_epoch import FORWARDING_CACHE_TTL_S

@@ -1,7 +1,5 @@
 """Forwarding cache invalidation in a mesh: trusted subnets, routes and failure detection."""
 
-from __future__ import annotations
-
 from ipaddress import ip_network
 
 import pytest

@@ -1,7 +1,5 @@
 """Cached flows track changes of the path MTU."""
 
-from __future__ import annotations
-
 from meshnet.wire.path_mtu import MIN_DATAGRAM_BYTES, TYPICAL_DATAGRAM_BYTES
 from support.cached_flows import LARGE, SMALL, WITHIN_TTL_S, Flow, send_from_peer, send_small
 from support.data_path_pair import DataPathEnd, create_data_path_pair

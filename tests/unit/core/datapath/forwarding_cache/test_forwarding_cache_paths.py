@@ -1,7 +1,5 @@
 """Cached flows track a peer's current path, whether direct or relayed."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.errors import DropReason

@@ -1,7 +1,5 @@
 """Concurrent streams each get their own forwarding cache entry."""
 
-from __future__ import annotations
-
 from meshnet.core.datapath.forwarding import expand_runs
 from meshnet.wire.offload.segmentation import TCP, UDP
 from meshnet.wire.offload.tx_buffer import SuperFrame

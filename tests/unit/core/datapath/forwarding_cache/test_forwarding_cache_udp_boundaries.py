@@ -1,7 +1,5 @@
 """A cached flow must not change the boundaries of UDP datagrams."""
 
-from __future__ import annotations
-
 from meshnet.wire.offload.runs import DatagramLimits, compute_geometry
 from meshnet.wire.offload.segmentation import UDP
 from support.data_path_pair import create_data_path_pair, split_burst

@@ -1,7 +1,5 @@
 """Forwarding cache invalidation in workers when their node sends updates."""
 
-from __future__ import annotations
-
 import pytest
 
 from support.cached_flows import Flow, FlowReceiver

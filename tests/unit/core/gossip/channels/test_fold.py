@@ -1,7 +1,5 @@
 """Tests of `Fold`: batched merging of fragments and detection of retractions."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of `ReplicaPersister`: journal records restore the fragments, also after failed writes."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

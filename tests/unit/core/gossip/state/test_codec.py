@@ -1,7 +1,5 @@
 """Tests of the gossip codec: round trips, limits and malformed input."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

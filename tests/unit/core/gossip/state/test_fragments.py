@@ -1,7 +1,5 @@
 """Tests of signed heads: parsing, verification and ordering."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

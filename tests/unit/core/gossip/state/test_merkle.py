@@ -1,7 +1,5 @@
 """Tests of `MerkleTree`: canonical shape, digests and structural sharing."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.core.gossip.state.merkle import (

@@ -1,7 +1,5 @@
 """Tests of removals: encoding, signatures, limits and their handling by `Gossip`."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.core.gossip.state import removals

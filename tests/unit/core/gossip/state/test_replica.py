@@ -1,7 +1,5 @@
 """Tests of `Replica`: storage, index digests and limits."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.core.gossip.state import replica as replica_module

@@ -1,7 +1,5 @@
 """Tests of the limits of `SupersededFragments`, which a member could fill by restarting."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.core.gossip.state import replica

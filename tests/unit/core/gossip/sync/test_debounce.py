@@ -1,7 +1,5 @@
 """Tests of `SyncDebouncer`: when anti-entropy runs immediately and when it is deferred."""
 
-from __future__ import annotations
-
 from meshnet.core.gossip.sync.debounce import MAX_DEFER_S, QUIET_PERIOD_S, SyncDebouncer
 from meshnet.core.gossip.sync.exchange import Gossip
 from meshnet.ids import PeerName

@@ -1,7 +1,5 @@
 """Tests of `DeltaBases`: stalled neighbours pin only a bounded amount of old versions."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.core.gossip.state.codec import pack_announcement, parse_delta

@@ -1,7 +1,5 @@
 """Tests of `Gossip` with slow, departed, misbehaving and equivocating neighbours."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of source rotation: neighbours that falsely offer a fragment cannot withhold it."""
 
-from __future__ import annotations
-
 from itertools import groupby
 
 import pytest

@@ -1,7 +1,5 @@
 """`Gossip.has_synced` becomes true once a neighbour's whole state is stored, and no earlier."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 

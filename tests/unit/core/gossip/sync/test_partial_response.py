@@ -1,7 +1,5 @@
 """Tests of `PartialResponse`: large responses are processed in batches and fully validated."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.core.gossip.state import codec

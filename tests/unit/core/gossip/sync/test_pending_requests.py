@@ -1,7 +1,5 @@
 """Tests of `PendingRequests`: lost requests are retransmitted, slow ones are not."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.core.gossip.state.codec import Entries, Nodes, parse_want

@@ -1,7 +1,5 @@
 """A large fragment is fetched with pipelined requests, as far as the path has room for them."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Tests of `Plumtree`: eager push, lazy announcements, grafting, pruning and batching."""
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import combinations, pairwise
 

@@ -1,7 +1,5 @@
 """Tests of `Fetch`: only missing nodes are requested, and only signed data is accepted."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import pytest
