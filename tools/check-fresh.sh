@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # Runs the README's commands on a bare machine: tools/check-fresh.sh [hosts | STEP[:SITUATION]]...
-# It builds a Debian root file system with only Python, git and make, and clones HEAD into it. `hosts` joins two hosts
-# there. A STEP is one of the make targets demo, test and test-system, or pytest, which runs without make. A SITUATION is:
+# It builds a Debian root file system with only git, make and conda-forge's Python, and clones HEAD into it. `hosts` joins
+# two hosts there. A STEP is one of the make targets demo, test and test-system, or pytest, which runs without make.
+# A SITUATION is:
 #   root       the default, with CI=true
 #   user       a user without sudo
 #   rootless   such a user on a system with ip and ping, as Debian's installer provides them
@@ -26,6 +27,7 @@ done
 
 is_root || die 'make check-fresh needs root (it builds a root file system); run: sudo make check-fresh'
 command -v apt-get >/dev/null || die 'make check-fresh needs a Debian or Ubuntu host (it reads the mirror off apt)'
+command -v micromamba >/dev/null || die "make check-fresh needs micromamba, for Python $python_version: please install it"
 command -v debootstrap >/dev/null || apt_install debootstrap
 commit=$(git rev-parse -q --verify HEAD) || die 'make check-fresh checks the committed tree, but there is no commit'
 [ -z "$(git status --porcelain)" ] || say 'warning: the work tree is dirty; only what is committed is checked'
@@ -58,7 +60,7 @@ trap 'exit 130' INT TERM HUP
 
 # The base image is rebuilt monthly, so that it stays close to the mirror.
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/meshnet
-base=$cache/base-$suite-$(dpkg --print-architecture)-$(date +%Y%m).tar.gz
+base=$cache/base-$suite-python$python_version-$(dpkg --print-architecture)-$(date +%Y%m).tar.gz
 
 make_base() {
   local mirror
@@ -66,7 +68,11 @@ make_base() {
   [ -n "$mirror" ] || die "this host has no apt sources of a distribution to take $suite from"
   say "building a bare $suite root by debootstrap, a minute or two (kept in $cache)"
   quietly "$work/debootstrap.log" inside debootstrap --variant=minbase \
-    --include=python3,git,make,ca-certificates "$suite" "$root" "$mirror"
+    --include=git,make,ca-certificates "$suite" "$root" "$mirror"
+  # Debian has no such Python, so this one stands for the one that a user gets from uv.
+  quietly "$work/python.log" env MAMBA_REGISTER_ENVS=false micromamba create -y -r "$work/mamba" -p "$root/opt/python" \
+    --relocate-prefix /opt/python --always-copy --override-channels -c conda-forge "python=$python_version"
+  ln -s "/opt/python/bin/python$python_version" "$root/usr/local/bin"
   # Keep the mirror and the resolver out of the cached image.
   rm -f "$root"/etc/apt/sources.list "$root"/etc/resolv.conf "$root"/etc/hostname "$root"/var/log/bootstrap.log
   mkdir -p "$cache"
@@ -107,8 +113,7 @@ prepare_root() {
   say "bare $suite with ${commit:0:8} ready for the situation $situation in $SECONDS s"
 }
 
-# Debian's Python cannot create a virtualenv with pip, so the one of the demo is used.
-plain_pytest="tools/bootstrap.sh demo && . .venv/bin/activate && pip install -q -e '.[dev]' && pytest"
+plain_pytest="python$python_version -m venv --clear .venv && . .venv/bin/activate && pip install -q -e '.[dev]' && pytest"
 # The demo must also choose the best mode that the situation permits.
 declare -A demo_modes=([root]=root [archive]=root [rootless]=rootless [user]=loopback [container]=loopback)
 

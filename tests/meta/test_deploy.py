@@ -5,7 +5,6 @@ from __future__ import annotations
 import configparser
 import json
 import re
-import shlex
 import shutil
 import subprocess
 import sys
@@ -53,24 +52,6 @@ def test_unit_restarts_the_node_without_limit() -> None:
     assert "StartLimitIntervalSec=0" in unit.split("[Service]")[0].splitlines()
     assert service()["Restart"] == "on-failure"
     assert service()["RestartPreventExitStatus"] == str(EXIT_USAGE)
-
-
-def test_unit_names_the_repair_script_if_python_is_missing(tmp_path: Path) -> None:
-    line = service()["ExecStopPost"].replace("\\\n", "").replace("$$", "$")
-    [shell, option, script] = shlex.split(line)
-    for python, result, expects_hint in (
-        (sys.executable, "exit-code", False),
-        (str(tmp_path / "gone"), "exit-code", True),
-        (str(tmp_path / "gone"), "success", False),
-    ):
-        done = subprocess.run(
-            [shell, option, script.replace(str(paths.PYTHON), python)],
-            env={"SERVICE_RESULT": result},
-            capture_output=True,
-            text=True,
-            check=True,
-        )
-        assert (f"run as root: {paths.PROGRAM}/repair" in done.stdout) is expects_hint
 
 
 def test_unit_uses_the_installed_paths() -> None:

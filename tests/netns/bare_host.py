@@ -26,6 +26,8 @@ _PYTHON_DIR = Path(sys.base_prefix).resolve()
 _KEEP_PYTHON = f'mkdir -p "$1{_PYTHON_DIR}" && mount --bind -o ro {_PYTHON_DIR} "$1{_PYTHON_DIR}"'
 SETUP_SCRIPT = f"""set -e
 mount --make-rprivate /
+# On a disk, writing and deleting the thousands of files in /opt/meshnet can take many seconds.
+mkdir -p "$1/opt" && mount -t tmpfs -o mode=755 tmpfs "$1/opt"
 {_KEEP_PYTHON if _PYTHON_DIR.is_relative_to("/opt") else ""}
 mkdir -p "$1/programs" && mount --bind /usr/local/bin "$1/programs"
 for place in {" ".join(PRIVATE_DIRS)}; do

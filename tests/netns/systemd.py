@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import sys
 from functools import partial
 from pathlib import Path
 
@@ -13,8 +12,6 @@ from netns.bare_host import BareHost
 from netns.tools import wait_until
 
 _SYSTEMD = Path("/usr/lib/systemd/systemd")
-_HIDDEN = ("/home", "/root", "/tmp")
-"""The directories that the unit's `ProtectHome` and `PrivateTmp` hide."""
 _STARTED = ("running\n", "degraded\n")  # systemctl(1), is-system-running
 
 # As in a container, systemd gets its own cgroup subtree and a minimal /dev. Its only initial units
@@ -43,8 +40,6 @@ def find_skip_reason() -> str:
     """Return the reason to skip the systemd tests, or "" if they can run."""
     if not _SYSTEMD.exists():
         return "systemd is not installed"
-    if sys.base_prefix.startswith(_HIDDEN):
-        return f"the service cannot read Python's prefix, {sys.base_prefix}"
     return find_cgroup_skip_reason()
 
 

@@ -82,19 +82,6 @@ def test_two_hosts_install_join_reconfigure_and_uninstall(bare_hosts: list[BareH
     for host in bare_hosts:
         wait_until(lambda h=host: "policy" in h.check_output("nft list tables inet"), 45, "rules")
 
-    # /opt/meshnet/repair installs this wheel for a new Python, so it must match the installed code.
-    new = "/run/another"
-    pip = f"{sys.executable} -m pip install --quiet --no-index --no-deps --target {new}"
-    second.check_output(f"{pip} /opt/meshnet/*.whl")
-    second.check_output(
-        f"diff -r -x __pycache__ {new}/meshnet /opt/meshnet/lib/*/site-packages/meshnet"
-    )
-    second.check_output(f"rm -r {new}")
-    second.check_output("mv /opt/meshnet/lib /opt/meshnet/gone")
-    broken = second.run("meshnet status")
-    assert (broken.returncode, broken.stderr.count("\n")) == (1, 1)
-    assert "/opt/meshnet/repair" in broken.stderr
-
     # Uninstalling also cleans up after a killed node and after an interrupted uninstall.
     second.check_output("kill -9 $(cut -d ' ' -f 1 /run/meshnet.pid)")
     second.check_output("rm /etc/meshnet/password")

@@ -14,10 +14,8 @@ import hashlib
 import marshal
 import os
 import re
-import subprocess
 import sys
-import sysconfig
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from importlib.machinery import SourceFileLoader
 from importlib.util import MAGIC_NUMBER
@@ -25,33 +23,36 @@ from pathlib import Path
 
 from meshnet._platform.files import sync_directory
 from meshnet.errors import ConfigError
+from meshnet.linux.interpreter import (
+    list_extension_modules,
+    list_files,
+    list_libraries,
+    list_standard_library,
+    run_python,
+)
 
 _PACKAGE_DIR = Path(__file__).parents[2]
-# Development tools, and optional extension modules that link to large libraries.
-_OMITTED = re.compile(
-    r"test|idlelib|tkinter|turtle.*|lib2to3|distutils|ensurepip|pydoc.*|unittest|venv|sqlite3"
-    r"|_test.*|_ctypes_test|_?xx.*|_codecs_.*|_ssl|_hashlib|_sqlite3|_tkinter|_curses.*|readline"
-    r"|_g?dbm|_bz2|_lzma|_zstd|_uuid|_crypt|nis"
-)
+# Large extension modules that the plugin never imports.
+_OMITTED = ("_codecs_", "_ssl.", "_hashlib.", "_zstd.")
 _LIST_MODULE_FILES = """
-import sys, {modules}
+import importlib, sys
+sys.path.insert(0, sys.argv[1])
+for name in sys.argv[2:]:
+    importlib.import_module(name)
 print(*(getattr(module, "__file__", "") for module in sys.modules.values()), sep="\\n")
 """
-# ldd(1) prints "NAME => PATH (ADDRESS)", or "PATH (ADDRESS)" for the loader and for preloads.
-_TRACED_OBJECT = re.compile(r"^\t(?:(\S+) => )?(/.*) \(0x\w+\)$", re.MULTILINE)
 _LOADER_NAME = re.compile(r"ld(-linux.*|64)\.so\.\d+")
 _START = Path("lib:", "start")
 # PEP 552: the magic number is followed by flags and two fields that only a source file would need.
 _PYC_HEADER = MAGIC_NUMBER + bytes(12)
 # A journalling file system commits concurrent fsync calls together.
 _WRITER_THREADS = 16
-_TIMEOUT_S = 60.0
 
 
 def compute_copy_id() -> str:
     """Return a name that changes with meshnet's code, Python or glibc. Raises OSError."""
     digest = hashlib.blake2b(f"{sys.version} {_read_libc_version()}".encode(), digest_size=5)
-    for name, path in sorted(_list_sources(_PACKAGE_DIR)):
+    for name, path in sorted(list_files(_PACKAGE_DIR, ".py")):
         digest.update(name.encode() + b"\0" + path.read_bytes())
     return digest.hexdigest()
 
@@ -72,19 +73,19 @@ def write_copy(directory: Path, final: Path, preloaded: Sequence[str]) -> None:
 
     The modules ``preloaded`` and their imports are compiled. Raises OSError or ConfigError.
     """
-    extensions = dict(_list_extension_modules())
-    libraries = _trace_libraries(list(extensions.values()))
-    loader = next(filter(_LOADER_NAME.fullmatch, libraries), None)
+    extensions = [path for path in list_extension_modules() if not path.name.startswith(_OMITTED)]
+    objects = {path.name: path for path in (*extensions, *list_libraries(extensions))}
+    loader = next(filter(_LOADER_NAME.fullmatch, objects), None)
     if loader is None:
         raise ConfigError(f"cannot copy {sys.executable}: use a Python that is linked to glibc")
     files: dict[str, Path | bytes] = {
         "python": Path(sys.executable),
         "python._pth": b"lib\n",
         str(_START): os.fsencode(f"#!{final / 'lib' / loader} --library-path\n"),
-        **{f"lib/{name}": path for name, path in (extensions | libraries).items()},
+        **{f"lib/{name}": path for name, path in objects.items()},
     }
-    compiled = _find_imported_files(preloaded)
-    for name, path in (*_list_standard_library(), *_list_sources(_PACKAGE_DIR)):
+    compiled = run_python(sys.executable, "-c", _LIST_MODULE_FILES, _PACKAGE_DIR.parent, *preloaded)
+    for name, path in (*list_standard_library(), *list_files(_PACKAGE_DIR, ".py")):
         if str(path) in compiled:
             code = SourceFileLoader(name, str(path)).get_code(name)
             files[f"lib/{name}c"] = _PYC_HEADER + marshal.dumps(code)
@@ -98,51 +99,6 @@ def _read_libc_version() -> str:
         return os.confstr("CS_GNU_LIBC_VERSION") or ""
     except ValueError, OSError:  # `write_copy` rejects other C libraries.
         return ""
-
-
-def _list_sources(package: Path) -> Iterator[tuple[str, Path]]:
-    """Yield each source file of a package, with its path relative to the import root."""
-    for parent, directories, names in os.walk(package):
-        directories[:] = (name for name in directories if name != "__pycache__")
-        prefix = os.path.relpath(parent, package.parent)
-        yield from ((f"{prefix}/{n}", Path(parent, n)) for n in names if n.endswith(".py"))
-
-
-def _list_standard_library() -> Iterator[tuple[str, Path]]:
-    for path in Path(sysconfig.get_path("stdlib")).iterdir():
-        if _OMITTED.fullmatch(path.stem):
-            continue
-        if path.suffix == ".py" and path.is_file():
-            yield path.name, path
-        elif path.name in sys.stdlib_module_names:
-            yield from _list_sources(path)
-
-
-def _list_extension_modules() -> Iterator[tuple[str, Path]]:
-    for directory in (Path(each) for each in sys.path if each.endswith("lib-dynload")):
-        for path in directory.glob("*.so"):
-            if not _OMITTED.fullmatch(path.name.partition(".")[0]):
-                yield path.name, path
-
-
-def _trace_libraries(extensions: Sequence[Path]) -> dict[str, Path]:
-    """Return the shared objects that Python and ``extensions`` load, by name, as ldd(1) does."""
-    trace = {"LD_TRACE_LOADED_OBJECTS": "1", "LD_PRELOAD": ":".join(map(str, extensions))}
-    found = _TRACED_OBJECT.findall(_run_python("", trace))
-    return {Path(name or path).name: Path(path) for name, path in found}
-
-
-def _find_imported_files(modules: Sequence[str]) -> set[str]:
-    code = _LIST_MODULE_FILES.format(modules=", ".join(modules))
-    return set(_run_python(code, {}).splitlines())
-
-
-def _run_python(code: str, variables: Mapping[str, str]) -> str:
-    command, environment = [sys.executable, "-P", "-c", code], {**os.environ, **variables}
-    try:
-        return os.fsdecode(subprocess.check_output(command, env=environment, timeout=_TIMEOUT_S))
-    except subprocess.SubprocessError as error:
-        raise ConfigError(f"cannot inspect {sys.executable}: see its error above") from error
 
 
 def _write_tree(root: Path, files: Mapping[str, Path | bytes]) -> None:

@@ -1,11 +1,14 @@
-"""Copies the running meshnet and its dependencies into a self-contained, permanent location.
+"""Copies the running meshnet, its dependencies and its Python into a permanent location.
 
-A virtual environment in a home directory or a clone may be deleted, or hidden from a service. A
-copy needs no network access, and gives the service exactly the versions that the operator tried.
+A virtual environment or a Python in a home directory may be deleted, or hidden from a service, and
+a distribution replaces its Python. A copy needs no network access, and gives the service exactly
+the versions that the operator tried. It is a virtual environment of the Python in its `python/`,
+because only there does every distribution's `site` use the same directory and ignore the user's.
 """
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import json
 import os
@@ -14,13 +17,15 @@ import shutil
 import subprocess
 import sys
 import sysconfig
-import zipfile
 from collections.abc import Collection, Iterator, Mapping
+from functools import cached_property
 from importlib import metadata
-from pathlib import Path, PurePath
+from importlib.util import cache_from_source
+from pathlib import Path
 from typing import Any
 
 from meshnet.errors import ConfigError
+from meshnet.linux import interpreter
 from meshnet.node.install.origin import record_origin
 from meshnet.node.install.paths import (
     BUNDLE_DIR,
@@ -31,42 +36,51 @@ from meshnet.node.install.paths import (
     STANDBY,
     get_backup_path,
 )
+from meshnet.node.install.relocation import relocate
 from meshnet.version import __version__
 
-_PACKAGE = Path(__file__).parents[2]
+_HERE = Path(__file__).parent
+_PACKAGE = _HERE.parents[1]
 _STAGING_DIR = BUNDLE_DIR.with_name(BUNDLE_DIR.name + ".new")
 _BACKUP_DIR = get_backup_path(BUNDLE_DIR)
 _MANIFEST_NAME = "made-by-meshnet-install.json"
-_TRANSIENT_DIRS = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")
-_DIST_INFO = f"{DISTRIBUTION.replace('-', '_')}-{__version__}.dist-info"
-# PEP 427
-_WHEEL = "Wheel-Version: 1.0\nGenerator: meshnet\nRoot-Is-Purelib: true\nTag: py3-none-any\n"
-# PEP 3147
-_BYTECODE_SUFFIX = f".{sys.implementation.cache_tag}"
-_COMMAND_TEXT = f"""#!{PYTHON}
-import sys
-
-try:
-    from meshnet.__main__ import main
-except ImportError:
-    sys.exit("meshnet: the system's Python has changed; run as root: {BUNDLE_DIR}/repair")
-main()
+_SITE_PACKAGES = Path(sysconfig.get_path("purelib", "venv", {"base": "."}))
+_EXECUTABLE = "python/bin/python3"
+# The paths at which the interpreter looks for its modules, relative to its executable.
+_STANDARD_LIBRARY = f"python/{sys.platlibdir}/{interpreter.STANDARD_LIBRARY.name}"
+_EXTENSIONS = f"{_STANDARD_LIBRARY}/lib-dynload"
+# These libraries must match the host's loader.
+_C_LIBRARY = re.compile(r"ld(-|64)|lib(c|dl|m|pthread|resolv|rt|util)\.")
+_COMMAND_TEXT = f"#!{PYTHON}\nfrom meshnet.__main__ import main\n\nmain()\n"
+_VENV_TEXT = f"home = {BUNDLE_DIR}/python/bin\ninclude-system-site-packages = false\n"
+# The command `compileall` would fail for any file that is not meant for this Python.
+_COMPILE = """
+import compileall, sys
+compileall.compile_dir(sys.argv[1], quiet=2, stripdir=sys.argv[1], prependdir=sys.argv[2])
 """
 
 
 class Bundle:
     """A self-contained copy of meshnet to install. Raises ConfigError if it cannot be built."""
 
-    def __init__(self, *, protects_home: bool) -> None:
-        """List the files to install. ``protects_home`` hides home directories from services."""
-        self._files = dict(_list_files())
-        self._dist_info = _dist_info()
-        self._interpreter = choose_interpreter(
-            Path(getattr(sys, "_base_executable", sys.executable)).resolve(),
-            Path(f"/usr/bin/python{sys.version_info[0]}.{sys.version_info[1]}"),
-            allow_transient=not protects_home,
-        )
-        self._manifest = {"version": __version__, "content": self._compute_digest()}
+    @cached_property
+    def _packages(self) -> dict[str, Path]:
+        return {f"{_SITE_PACKAGES}/{name}": source for name, source in _list_packages()}
+
+    @cached_property
+    def _binaries(self) -> dict[str, Path]:
+        return dict(_list_binaries())
+
+    @cached_property
+    def _manifest(self) -> dict[str, str]:
+        """The version, and a digest of the packages' contents and of the interpreter's metadata."""
+        digest = hashlib.blake2b(digest_size=16)
+        for name, source in sorted(self._packages.items()):
+            digest.update(os.fsencode(name) + hashlib.sha256(source.read_bytes()).digest())
+        for name, source in sorted(self._binaries.items()):
+            status = source.stat()
+            digest.update(f"{name} {status.st_size} {status.st_mtime_ns}".encode())
+        return {"version": __version__, "content": digest.hexdigest()}
 
     @property
     def is_installed(self) -> bool:
@@ -75,7 +89,8 @@ class Bundle:
             installed = _read_manifest()
         except OSError, ValueError:
             return False
-        return bool(installed == self._manifest) and is_runnable()
+        is_running_copy = _PACKAGE.is_relative_to(BUNDLE_DIR.resolve())
+        return is_running_copy or (installed == self._manifest and is_runnable())
 
     def describe_change(self) -> str:
         """Describe the installation, with the replaced version. Call this before `activate`."""
@@ -93,11 +108,16 @@ class Bundle:
                 f"{BUNDLE_DIR} exists and is not a meshnet installation; move it away"
             )
         shutil.rmtree(_STAGING_DIR, ignore_errors=True)
+        umask = os.umask(0o022)  # Every user runs the command, and only root may change it.
         try:
             self._write(_STAGING_DIR)
-        except OSError as error:
+        except (OSError, ConfigError) as error:
             shutil.rmtree(_STAGING_DIR, ignore_errors=True)
+            if isinstance(error, ConfigError):
+                raise
             raise ConfigError(f"cannot write to {_STAGING_DIR}: {error.strerror}") from error
+        finally:
+            os.umask(umask)
 
     def activate(self) -> None:
         """Swap the staged copy of meshnet into the install directory. The node must be stopped.
@@ -107,55 +127,28 @@ class Bundle:
         _swap_in_staged()
 
     def _write(self, root: Path) -> None:
-        packages = root / _site_packages()
-        for name, source in self._files.items():
-            target = packages / name
-            target.parent.mkdir(parents=True, exist_ok=True)
-            shutil.copy2(source, target)
-        (packages / _DIST_INFO).mkdir()
-        for info_path, text in self._dist_info.items():
-            (packages / info_path).write_text(text, encoding="utf-8")
-        # Create what `venv` would, without pip: `site` locates the packages through pyvenv.cfg.
+        modules = {
+            f"{_STANDARD_LIBRARY}/{name}": source
+            for name, source in interpreter.list_standard_library()
+        }
+        _copy_files(root, self._packages | self._binaries | modules)
+        for name in self._binaries:
+            relocate(root / name, is_executable=name == _EXECUTABLE)
+        (root / _EXECUTABLE).chmod(0o755)
+        (root / _EXTENSIONS).mkdir(exist_ok=True)  # Even a Python without any looks for it.
         (root / "bin").mkdir()
         for link in ("python", "python3"):
-            (root / "bin" / link).symlink_to(self._interpreter)
-        version = ".".join(map(str, sys.version_info[:3]))
-        (root / "pyvenv.cfg").write_text(
-            f"home = {self._interpreter.parent}\n"
-            f"include-system-site-packages = false\nversion = {version}\n"
-        )
+            (root / "bin" / link).symlink_to(f"../{_EXECUTABLE}")
+        (root / "pyvenv.cfg").write_text(_VENV_TEXT, encoding="utf-8")
         _write_script(root / "bin" / COMMAND.name, _COMMAND_TEXT)
-        for script in ("repair", "podman-restart"):
-            _write_script(root / script, (_PACKAGE / f"node/install/{script}.sh").read_text())
-        shutil.copy(_PACKAGE / "node/install" / SHIPPED_UNIT.name, root)
-        shutil.copy(_PACKAGE / "features/docker/standby.py", root / STANDBY.name)
-        write_wheel(root, packages)
+        _write_script(root / "podman-restart", (_HERE / "podman-restart.sh").read_text("utf-8"))
+        shutil.copyfile(_HERE / SHIPPED_UNIT.name, root / SHIPPED_UNIT.name)
+        shutil.copyfile(_PACKAGE / "features/docker/standby.py", root / STANDBY.name)
         record_origin(root)
         # The service cannot write here, so it would otherwise recompile everything at each start.
-        subprocess.run(
-            [
-                root / "bin/python",
-                "-m",
-                "compileall",
-                "-qq",
-                "-s",
-                root,
-                "-p",
-                BUNDLE_DIR,
-                packages,
-            ],
-            stdin=subprocess.DEVNULL,
-            check=False,
-        )
+        # This also tests the copied interpreter, while the node still runs on the previous one.
+        interpreter.run_python(root / _EXECUTABLE, "-S", "-c", _COMPILE, root, BUNDLE_DIR)
         (root / _MANIFEST_NAME).write_text(json.dumps(self._manifest), encoding="utf-8")
-
-    def _compute_digest(self) -> str:
-        """Hash the Python interpreter's path and all program files to install, except bytecode."""
-        digest = hashlib.blake2b(str(self._interpreter).encode(), digest_size=16)
-        for name, source in sorted(self._files.items()):
-            if name.suffix != ".pyc":
-                digest.update(str(name).encode() + hashlib.blake2b(source.read_bytes()).digest())
-        return digest.hexdigest()
 
 
 def replace_with_link(target: Path) -> None:
@@ -185,23 +178,6 @@ def _read_manifest() -> Any:
 
 def _format_build(manifest: Mapping[str, str]) -> str:
     return f"{manifest['version']} (build {manifest['content'][:8]})"
-
-
-def choose_interpreter(running: Path, system: Path, *, allow_transient: bool) -> Path:
-    """Choose a Python interpreter that a service can rely on. Raises ConfigError if none exists.
-
-    An interpreter in a home directory is deleted with its user and hidden from services. With
-    ``allow_transient``, such an interpreter is accepted as a last resort.
-    """
-    if not _is_transient(running):
-        return running
-    if system.exists():
-        return system
-    if allow_transient:
-        return running
-    raise ConfigError(
-        f"a service cannot use {running}; install meshnet with the system Python, {system}"
-    )
 
 
 def contains_meshnet() -> bool:
@@ -239,29 +215,38 @@ def _delete(path: Path) -> None:
         shutil.rmtree(path)
 
 
-def write_wheel(directory: Path, packages: Path) -> Path:
-    """Pack the meshnet in ``packages`` as a wheel, so that another interpreter can install it."""
-    wheel = directory / f"{_DIST_INFO.removesuffix('.dist-info')}-py3-none-any.whl"
-    found = [*(packages / "meshnet").rglob("*"), *(packages / _DIST_INFO).iterdir()]
-    files = {
-        path.relative_to(packages).as_posix(): path
-        for path in found
-        if path.is_file() and path.suffix != ".pyc"
-    }
-    record = [*files, f"{_DIST_INFO}/WHEEL", f"{_DIST_INFO}/RECORD"]
-    with zipfile.ZipFile(wheel, "w", zipfile.ZIP_DEFLATED) as archive:
-        for name, path in files.items():
-            archive.write(path, name)
-        archive.writestr(f"{_DIST_INFO}/WHEEL", _WHEEL)
-        archive.writestr(f"{_DIST_INFO}/RECORD", "".join(f"{name},,\n" for name in record))
-    return wheel
+def _copy_files(root: Path, files: Mapping[str, Path]) -> None:
+    """Copy ``files`` with their bytecode, but without their modes and SELinux labels."""
+    for directory in {name.rpartition("/")[0] for name in files}:
+        (root / directory).mkdir(parents=True, exist_ok=True)
+    for directory in {name.rpartition("/")[0] for name in files if name.endswith(".py")}:
+        (root / directory / "__pycache__").mkdir()
+    for name, source in files.items():
+        target = f"{root}/{name}"
+        shutil.copyfile(source, target)
+        if name.endswith(".py"):
+            # Bytecode is valid only for the modification time of its source.
+            os.utime(target, ns=(source.stat().st_mtime_ns,) * 2)
+            with contextlib.suppress(FileNotFoundError):
+                shutil.copyfile(cache_from_source(source), cache_from_source(target))
 
 
-def _list_files() -> Iterator[tuple[PurePath, Path]]:
+def _list_binaries() -> Iterator[tuple[str, Path]]:
+    """Yield (path in the bundle, source path) for each ELF file of the interpreter.
+
+    This includes the distribution's libraries, which it may remove together with its Python.
+    """
+    extensions = list(interpreter.list_extension_modules())
+    yield _EXECUTABLE, Path(sys.executable)
+    yield from ((f"{_EXTENSIONS}/{path.name}", path) for path in extensions)
+    for path in interpreter.list_libraries(extensions):
+        if not _C_LIBRARY.match(path.name):
+            yield f"python/lib/{path.name}", path
+
+
+def _list_packages() -> Iterator[tuple[str, Path]]:
     """Yield (path in site-packages, source path) for each file of meshnet and its dependencies."""
-    for source in _PACKAGE.rglob("*"):
-        if source.is_file() and (source.suffix != ".pyc" or _BYTECODE_SUFFIX in source.suffixes):
-            yield PurePath("meshnet") / source.relative_to(_PACKAGE), source
+    yield from interpreter.list_files(_PACKAGE)
     for distribution in _find_dependencies():
         if distribution.files is None:  # Older Debian packages have no file list.
             raise ConfigError(
@@ -269,22 +254,8 @@ def _list_files() -> Iterator[tuple[PurePath, Path]]:
                 "install meshnet in a virtual environment (python3 -m venv)"
             )
         for file in distribution.files:
-            source = Path(str(distribution.locate_file(file)))
-            if ".." not in file.parts and source.is_file():
-                yield PurePath(*file.parts), source
-
-
-def _dist_info() -> dict[PurePath, str]:
-    """Return meshnet's dist-info files, reading them from a regular or editable installation."""
-    distribution = metadata.distribution(DISTRIBUTION)
-    texts = {
-        "METADATA": distribution.read_text("METADATA") or distribution.read_text("PKG-INFO") or "",
-        "entry_points.txt": distribution.read_text("entry_points.txt") or "",
-    }
-    # An editable installation keeps the metadata of the commit at which pip ran.
-    version = f"Version: {__version__}"
-    texts["METADATA"] = re.sub(r"(?m)^Version: .*$", version, texts["METADATA"], count=1)
-    return {PurePath(_DIST_INFO, name): text for name, text in texts.items()}
+            if ".." not in file.parts and file.suffix != ".pyc":
+                yield str(file), Path(str(file.locate()))
 
 
 def _find_dependencies() -> Collection[metadata.Distribution]:
@@ -308,14 +279,6 @@ def _find_dependencies() -> Collection[metadata.Distribution]:
                 names += re.findall(r"^[\w.-]+", requirement.strip())
     del found[DISTRIBUTION]
     return found.values()
-
-
-def _site_packages() -> Path:
-    return Path(sysconfig.get_path("purelib", "venv", {"base": "."}))
-
-
-def _is_transient(path: Path) -> bool:
-    return any(path.is_relative_to(directory) for directory in _TRANSIENT_DIRS)
 
 
 def _write_script(path: Path, text: str) -> None:

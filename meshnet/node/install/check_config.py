@@ -66,7 +66,7 @@ def check_config(
 def _find_installed_file() -> Path | None:
     """Return the installed configuration file, or None if there is none. Raises ConfigError."""
     try:
-        # Only root may search the directory, and Python 3.14's `exists` hides that error.
+        # Only root may search the directory, and `exists` hides that error.
         paths.SETTINGS.stat()
     except FileNotFoundError:
         return None

@@ -6,7 +6,6 @@ The probes create what a node creates, in a network namespace that disappears wi
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import os
 import re
 import socket
@@ -39,8 +38,6 @@ from meshnet.ovs import get_default_rundir, has_switch
 from meshnet.tap.device import Tap
 from meshnet.wire.fast_path import MIN_PORT
 
-# linux/sched.h
-_CLONE_NEWUSER, _CLONE_NEWNET = 0x10000000, 0x40000000
 _LOOPBACK_INDEX = 1
 _PEER = PeerName(bytes(PEER_NAME_BYTES))
 # A node that `meshnet install` has configured cannot start without these.
@@ -233,12 +230,12 @@ def _choose_driver(states: _States, *, runs_switch: bool) -> str | None:
 
 def _enter_new_namespace() -> bool:
     """Move the process to a new network namespace; return False if that is not permitted."""
-    unshare = ctypes.CDLL(None).unshare  # `os.unshare` requires Python 3.12.
     uid = os.geteuid()
     with contextlib.suppress(OSError):
-        if unshare(_CLONE_NEWNET) != 0:
-            if unshare(_CLONE_NEWUSER | _CLONE_NEWNET) != 0:
-                return False
+        try:
+            os.unshare(os.CLONE_NEWNET)
+        except OSError:
+            os.unshare(os.CLONE_NEWUSER | os.CLONE_NEWNET)
             # `nft` keeps the capabilities only as the namespace's root.
             Path("/proc/self/uid_map").write_text(f"0 {uid} 1", encoding="ascii")
         links.set_link(_LOOPBACK_INDEX, up=True)

@@ -673,8 +673,7 @@ def _apply(
         raise ConfigError(
             "a node not started by `meshnet install` is running on this host; stop it first"
         )
-    protects_home = isinstance(manager, SystemdService)
-    program = Package() if paths.IS_PACKAGED else Bundle(protects_home=protects_home)
+    program = Package() if paths.IS_PACKAGED else Bundle()
     changed = [file for file in files if read(file.path) != file.text]
     names = [str(file.path) for file in changed]
     has_program = program.is_installed

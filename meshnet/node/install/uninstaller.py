@@ -110,6 +110,9 @@ def uninstall(
         if users := [port for port in bridges[name] if port not in containers]:
             echo(f"removing bridge {name} disconnected its ports: {', '.join(users)}")
     removed += map(str, _remove_files(secrets, keep_state=keep_state, purge=purge))
+    # These may import modules, which disappear with the program.
+    left = [] if keep_state else list(dict.fromkeys(map(str, _list_remaining(secrets))))
+    firewall_commands = _find_firewall_removal_commands()
     if has_networks and can_keep_standby and paths.STANDBY.exists():
         manager.keep_standby()
         echo(
@@ -122,9 +125,9 @@ def uninstall(
         evict_standby(SOCKET)
     return {
         "removed": list(dict.fromkeys(removed)),
-        "left": [] if keep_state else list(dict.fromkeys(map(str, _list_remaining(secrets)))),
+        "left": left,
         "disconnected": names,
-        "firewall_commands": _find_firewall_removal_commands(),
+        "firewall_commands": firewall_commands,
         "warnings": warnings,
     }
 

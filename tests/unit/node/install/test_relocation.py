@@ -1,0 +1,92 @@
+"""A relocated program loads the libraries of its own tree, however it was linked."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import subprocess
+
+import pytest
+
+from meshnet.errors import ConfigError
+from meshnet.node.install.relocation import relocate
+from support.prerequisites import require
+
+# These stand for the interpreter with its libpython, and for an extension module with its library.
+PROGRAM = """
+#include <dlfcn.h>
+#include <stdio.h>
+char *core(void);
+int main(int count, char **arguments) {
+    char *(*extension)(void) = dlsym(dlopen(arguments[1], RTLD_NOW), "extension");
+    printf("%s %s", core(), extension());
+}
+"""
+EXTENSION = "char *helper(void); char *extension(void) { return helper(); }"
+
+
+def compile_c(source, output, *options):
+    require("a C compiler", "cc", "--version")
+    command = ["cc", "-fPIC", "-x", "c", "-", "-o", output, *options]
+    subprocess.run(command, input=source, text=True, check=True)
+
+
+def build_libraries(directory, text):
+    for name in ("core", "helper"):
+        source = f'char *{name}(void) {{ return "{text}"; }}'
+        compile_c(source, directory / f"lib{name}.so", "-shared")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "linking",
+    [
+        pytest.param("--enable-new-dtags,-rpath,{lib}", id="pyenv on Debian"),
+        pytest.param("--disable-new-dtags,-rpath,{lib}", id="pyenv on RHEL"),
+        pytest.param("--disable-new-dtags,-rpath,$ORIGIN/../lib", id="conda-forge and uv"),
+        pytest.param("--as-needed", id="a distribution"),
+        pytest.param("--spare-dynamic-tags=1", id="no spare entry"),
+    ],
+)
+def test_copy_ignores_the_libraries_of_its_source(tmp_path, linking):
+    source, copy = tmp_path / "source", tmp_path / "copy"
+    for name in ("bin", "lib"):
+        (source / name).mkdir(parents=True)
+    build_libraries(source / "lib", "copied")
+    options = (f"-L{source}/lib", "-Wl," + linking.format(lib=source / "lib"))
+    compile_c(PROGRAM, source / "bin/program", *options, "-lcore", "-ldl")
+    compile_c(EXTENSION, source / "lib/extension.so", *options, "-shared", "-lhelper")
+
+    shutil.copytree(source, copy)
+    for path in copy.glob("*/*"):
+        relocate(path, is_executable=path.name == "program")
+    build_libraries(source / "lib", "upgraded")
+    output = subprocess.check_output([copy / "bin/program", copy / "lib/extension.so"], text=True)
+    assert output == "copied copied"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", [("-static", "-nostdlib"), ("-pie", "-nostdlib")])
+def test_program_without_room_for_a_search_path_is_refused(tmp_path, options):
+    compile_c("void _start(void) {}", tmp_path / "program", *options)
+    with pytest.raises(ConfigError, match="program"):
+        relocate(tmp_path / "program", is_executable=True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("prefix", "directory", "certificates"),
+    [
+        ("/home/ann/conda", "/ssl", "/etc/ssl/certs"),
+        ("/usr/lib", "/usr/lib/ssl", "/usr/lib/ssl/certs"),
+    ],
+)
+def test_only_a_private_openssl_loses_its_directory(tmp_path, prefix, directory, certificates):
+    library = tmp_path / "libcrypto.so.3"
+    strings = f'"OPENSSLDIR: \\"{prefix}/ssl\\"", "<{prefix}/ssl>", "<{prefix}/ssl/certs>"'
+    compile_c(f"char *strings[] = {{{strings}}};", library, "-shared")
+    size = library.stat().st_size
+    relocate(library, is_executable=False)
+    paths = re.findall(rb"</+([a-z/]+)>\0", library.read_bytes())
+    assert [f"/{path.decode()}" for path in paths] == [directory, certificates]
+    assert library.stat().st_size == size
