@@ -76,6 +76,5 @@ export PYTHONUTF8=1 # The default of Python 3.15 (PEP 686).
 exec "$wine/usr/lib/wine/wine64" "$wine/conda/python.exe" "$@"
 END
 say "creating wine's prefix"
-# Python cannot start under wine if a standard stream is a regular file.
-"$wine/python" -c 'import hypothesis, nacl.bindings' </dev/null 2>&1 | cat >>"$log" || die "Python fails under wine: see $log"
+quietly "$log" "$wine/python" -c 'import hypothesis, nacl.bindings'
 echo "$stamp" >"$wine/stamp"
