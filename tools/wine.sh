@@ -38,7 +38,13 @@ apt=(
 )
 quietly "$log" "${apt[@]}" --error-on=any update
 # The other dependencies of libwine serve sound, graphics and devices.
-(cd "$wine/apt" && quietly "$log" "${apt[@]}" download wine64 libwine libunwind8 libz-mingw-w64 libc6 patchelf libstdc++6)
+packages=(
+  wine64 libwine libunwind8 libz-mingw-w64 libc6
+  libfreetype6 libbrotli1 libpng16-16t64 # Without FreeType, each program prints a warning.
+  libfontconfig1 libexpat1               # With FreeType alone, wine calls a null pointer.
+  patchelf libstdc++6
+)
+(cd "$wine/apt" && quietly "$log" "${apt[@]}" download "${packages[@]}")
 for package in "$wine"/apt/*.deb; do
   dpkg-deb -x "$package" "$wine"
 done
@@ -57,6 +63,8 @@ ln -sf wineserver64 "$wine/usr/lib/wine/wineserver"
 ln -s . "$wine/usr/share/wine/wine"
 # The installation script of libwine would provide this library.
 install -Dt "$wine/prefix/drive_c/windows/system32" "$wine/usr/x86_64-w64-mingw32/lib/zlib1.dll"
+# Fontconfig prints an error if it finds no configuration.
+echo '<fontconfig><cachedir prefix="relative">font-cache</cachedir></fontconfig>' >"$wine/fonts.conf"
 
 say "fetching Python $version for Windows from conda-forge, and the wheels of meshnet's dependencies"
 quietly "$log" env MAMBA_REGISTER_ENVS=false micromamba create -y -r "$wine/mamba" -p "$wine/conda" --platform win-64 \
@@ -70,7 +78,9 @@ echo "Z:$repo" >"$wine/conda/Lib/site-packages/meshnet.pth"
 install /dev/stdin "$wine/python" <<'END'
 #!/bin/sh
 wine=$(dirname "$(readlink -f "$0")")
-export WINEPREFIX="$wine/prefix" WINEDEBUG=-all WINEDLLOVERRIDES='mscoree,mshtml,winedbg.exe,winemenubuilder.exe='
+export WINEPREFIX="$wine/prefix" WINEDEBUG=-all FONTCONFIG_FILE="$wine/fonts.conf"
+# An explorer.exe that cannot create the desktop starts another one, without limit.
+export WINEDLLOVERRIDES='explorer.exe,mscoree,mshtml,winedbg.exe,winemenubuilder.exe='
 export WINEPATH="Z:$wine/conda/Library/bin"
 export PYTHONUTF8=1 # The default of Python 3.15 (PEP 686).
 exec "$wine/usr/lib/wine/wine64" "$wine/conda/python.exe" "$@"
