@@ -13,7 +13,7 @@ import socket
 from collections import Counter
 from collections.abc import Sequence
 from ipaddress import ip_address
-from typing import NoReturn, Self
+from typing import TYPE_CHECKING, NoReturn, Self
 
 from meshnet.aio.loop_check import require_own_loop
 from meshnet.aio.mesh import Mesh
@@ -27,11 +27,10 @@ from meshnet.features.dns.sources import NameChannels
 from meshnet.features.ipam import parse_address
 from meshnet.hostnames import is_loopback_name, split_labels, strip_domain
 from meshnet.ids import Address
-lazy from meshnet.features.dns.domains import DomainTable
-lazy from meshnet.features.dns.server.forwarder import Forwarder, SocketFactory
-lazy from meshnet.features.dns.server.listener import Listener
-lazy from meshnet.features.dns.server.lookups import LookupTracker
-lazy from meshnet.features.dns.server.zone import Zone
+
+if TYPE_CHECKING:
+    from meshnet.features.dns.server.forwarder import SocketFactory
+    from meshnet.features.dns.server.zone import Zone
 
 
 @require_own_loop
@@ -135,6 +134,12 @@ class Resolver(Names):
 
         ``create_socket`` provides the sockets for the servers of the forwarded domains.
         """
+        from meshnet.features.dns.domains import DomainTable
+        from meshnet.features.dns.server.forwarder import Forwarder
+        from meshnet.features.dns.server.listener import Listener
+        from meshnet.features.dns.server.lookups import LookupTracker
+        from meshnet.features.dns.server.zone import Zone
+
         self._zone = Zone(self._index, self._domain, TTL.default, Counter())
         forwarder, domains, tasks = Forwarder(), DomainTable(), Tasks("dns")
         listener = Listener(self._zone, forwarder, LookupTracker())
