@@ -1,4 +1,4 @@
-"""The public test kit: in-memory fakes, conformance checks and a deterministic mesh simulator.
+"""The public test kit: partitions, fakes, conformance checks and a deterministic mesh simulator.
 
 docs/guides/library.md describes it. `meshnet.testing.strategies` and `crdt_strategies`
 require hypothesis, so they must be imported separately.
@@ -21,6 +21,7 @@ from meshnet.testing.fakes.frame_port import MemoryPort as MemoryPort
 from meshnet.testing.fakes.journal import MemoryJournal as MemoryJournal
 from meshnet.testing.fakes.offload_port import MemoryOffloadPort as MemoryOffloadPort
 from meshnet.testing.fakes.state import MemoryState as MemoryState
+from meshnet.testing.isolation import isolate as isolate
 from meshnet.testing.laws import check_fragment_laws as check_fragment_laws
 from meshnet.testing.laws import check_lattice_laws as check_lattice_laws
 from meshnet.testing.rng import SeededRng as SeededRng
@@ -76,6 +77,7 @@ __all__ = [
     "check_state_port",
     "draw_faults",
     "end_faults",
+    "isolate",
     "schedule",
     "settled",
 ]

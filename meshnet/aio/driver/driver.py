@@ -79,6 +79,7 @@ _OVERLAY_ADDRESS_REASON = (
     "that is an overlay address, reachable only via the mesh: use the host's underlay address"
 )
 _FOREIGN_LOOPBACK_REASON = "not dialled: the loopback address may belong to another host"
+_ISOLATED_REASON = "a test has isolated this peer"
 _TOPOLOGY_EVENTS = (LinkEstablished, PeerDiscovered, RoutesChanged)
 
 _log = logging.getLogger("meshnet")
@@ -125,6 +126,7 @@ class Driver:
         self._drain_timer: asyncio.TimerHandle | None = None
         self._read_handles: dict[UdpSocket, asyncio.Handle] = {}
         self._no_links = asyncio.Event()
+        self._isolations = 0
         self.fast_path_io: FastPathIO | None = None
         self._loop_guard = udp.loop_guard
         self.addresses = AddressSelector(engine, listener, udp.loop_guard, self._get_local_host)
@@ -299,7 +301,8 @@ class Driver:
     def _watch(self, udp: UdpSocket) -> None:
         write, read_rest = self.frame_io.write_bundle, partial(self._udp_readable, udp)
         reader = udp.bind_reader(self._rx_flows, write, self._frames_readable, read_rest)
-        self._readers.add_reader(udp.fileno(), reader)
+        udp.is_blocked = self.is_isolated
+        self._readers.add_reader(udp.fileno(), udp.discard_queued if udp.is_blocked else reader)
 
     def _udp_readable(self, udp: UdpSocket, bundle_bursts: int = 0) -> None:
         """Process the bursts that are not cached bundles, and any that follow them."""
@@ -382,6 +385,9 @@ class Driver:
 
     async def _dial(self, dial: Dial) -> None:
         """Dial a peer over TCP. Report failure to the engine; the transport reports success."""
+        if self.is_isolated:
+            self.dial_failed(dial.target_id, _ISOLATED_REASON)
+            return
         link = _LinkTransport(self, dial.target_id)
         endpoint: Endpoint | None = None
         try:
@@ -434,6 +440,28 @@ class Driver:
         self._udp.invalidate_routes()
         self._engine.path_changed(clock.now())
         self.drain()
+
+    @property
+    def is_isolated(self) -> bool:
+        return self._isolations > 0
+
+    def set_isolated(self, is_isolated: bool) -> None:
+        """Begin or end a partition from all other peers. Partitions may overlap.
+
+        It replaces the readers and empties the send caches, so that no frame pays for a check.
+        """
+        self._isolations += 1 if is_isolated else -1
+        if self._engine.is_stopping:
+            return
+        while self._read_handles:
+            self._read_handles.popitem()[1].cancel()
+        for udp in (self._udp, *self._udp.spares.values()):
+            udp.discard_queued()
+            self._watch(udp)
+        self._udp.invalidate_routes()
+        for link in list(self._links.values()):
+            link.abort_with_reason(_ISOLATED_REASON)
+        self.path_changed(())
 
     # Callbacks from `_LinkTransport`.
 
@@ -519,6 +547,7 @@ class _LinkTransport(asyncio.Protocol):
         if (
             not peername
             or not sockname
+            or self._driver.is_isolated
             or (self._target_id is None and not self._driver.accepts_links)
         ):
             transport.abort()
