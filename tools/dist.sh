@@ -18,8 +18,7 @@ for step in "${@:-}"; do
   [[ $step != image || -n ${BUILDER:-} ]] || die 'the image needs podman or docker: please install one of them'
 done
 
-# The package has the libraries for each of these Pythons. The glibc is that of Debian 12, the oldest supported system.
-pythons=(3.11 3.12 3.13 3.14 3.15)
+# The glibc is that of Debian 12, the oldest supported system.
 glibc=2.36
 declare -A machines=([amd64]=x86_64 [arm64]=aarch64)
 
@@ -88,13 +87,23 @@ build_python() {
   pack "$work" "$sdist" >"$dist/$sdist.tar.gz"
 }
 
+# require_interpreter_tools MACHINE: installs the programs that tools/interpreter.sh lacks, or names their packages.
+require_interpreter_tools() {
+  local program missing=()
+  for program in curl unzip zstd; do command -v "$program" >/dev/null || missing+=("$program"); done
+  command -v "$1-linux-gnu-strip" >/dev/null || missing+=("binutils-${1/_/-}-linux-gnu")
+  [ ${#missing[@]} != 0 ] || return 0
+  if is_root && command -v apt-get >/dev/null; then apt_install ca-certificates "${missing[@]}" && return; fi
+  die "the Debian package needs more programs to build its interpreter: please install ${missing[*]}"
+}
+
 build_deb() {
   local architecture package
   command -v dpkg-deb >/dev/null || die 'the Debian package needs dpkg-deb: please install dpkg'
-  command -v hardlink >/dev/null || die 'the Debian package needs hardlink: please install util-linux'
   for architecture in ${ARCHITECTURES:=$(dpkg --print-architecture)}; do
     [ -n "${machines[$architecture]:-}" ] ||
       die "there is no package for $architecture: set ARCHITECTURES to ${!machines[*]}, or use pipx"
+    require_interpreter_tools "${machines[$architecture]}"
   done
   run_backend
   quietly "$log" env -i SOURCE_DATE_EPOCH="$SOURCE_DATE_EPOCH" PATH="$PATH" PYTHONPATH="$src" \
@@ -106,10 +115,11 @@ build_deb() {
   for architecture in $ARCHITECTURES; do build_one_deb "$architecture"; done
 }
 
-# install_libraries DIRECTORY PYTHON ARCHITECTURE: installs meshnet and its dependencies.
+# install_libraries DIRECTORY ARCHITECTURE: installs meshnet and its dependencies.
 install_libraries() {
   quietly "$log" "$uv" pip install --python "$tools" --target "$1" --link-mode copy --require-hashes --only-binary :all: \
-    --python-version "$2" --python-platform "${machines[$3]}-manylinux_${glibc/./_}" -r "$src/deploy/locks/runtime.txt"
+    --python-version "$python_version" --python-platform "${machines[$2]}-manylinux_${glibc/./_}" \
+    -r "$src/deploy/locks/runtime.txt"
   "$tools/bin/python" -m zipfile -e "$work"/python/*.whl "$1"
   # The dependencies' scripts name the build's interpreter. dpkg, not pip, owns the files that RECORD lists.
   rm -rf "${1:?}"/{bin,.lock} "$1"/*.dist-info/RECORD "$1"/meshnet/node/install/*.sh
@@ -119,22 +129,20 @@ install_libraries() {
 
 # build_one_deb ARCHITECTURE: runs no program of the target, so any host can build any package.
 build_one_deb() {
-  local python packages deb_version
+  local deb_version
   # Without the commit's time, apt would skip a later commit of the same version as already installed.
   deb_version=${version/-/\~}-1.$(date -d "@$SOURCE_DATE_EPOCH" +%Y%m%d%H%M%S)
   local root=$work/deb-$1 templates=$src/deploy/debian
   local program=$root/usr/lib/meshnet docs=$root/usr/share/doc/meshnet
+  local library=$program/lib/python$python_version
+  local packages=$library/site-packages
 
-  for python in "${pythons[@]}"; do
-    packages=$program/lib/python$python/site-packages
-    install_libraries "$packages" "$python" "$1"
-  done
-  # Only the compiled modules differ. Symlinks would break upgrades, as dpkg never replaces a directory with one.
-  quietly "$log" hardlink --ignore-time --respect-name "$program/lib"
+  ARCHIVES=${tools%/*}/archives "$src/tools/interpreter.sh" "$1" "$root" /usr/lib/meshnet
+  # dpkg owns the directory, so pip has no use there.
+  rm -r "$library/ensurepip"
+  install_libraries "$packages" "$1"
 
-  mkdir -p "$program/bin" "$docs" "$root"/{DEBIAN,usr/bin,usr/lib/systemd/system}
-  ln -s ../../../bin/python3 "$program/bin/python"
-  printf '%s\n' 'home = /usr/bin' 'include-system-site-packages = false' >"$program/pyvenv.cfg"
+  mkdir -p "$docs" "$root"/{DEBIAN,usr/bin,usr/lib/systemd/system}
   install "$templates/meshnet" "$program/bin"
   ln -s ../lib/meshnet/bin/meshnet "$root/usr/bin/meshnet"
   install "$src/meshnet/node/install/podman-restart.sh" "$program/podman-restart"
@@ -144,15 +152,16 @@ build_one_deb() {
 
   cp -r "$work/share/." "$root/usr/share"
   gzip -9n "$root"/usr/share/man/man1/*
-  cp -r "$templates/copyright" "$src"/{README.md,CHANGELOG.md,docs} "$docs"
+  cp -r "$src"/{README.md,CHANGELOG.md,docs} "$docs"
+  sed -nE "s/^$1 (\S+) (\S+) \S+ \S+ (.*)/  \1 \2: \3/p" "$src/deploy/locks/interpreter.txt" |
+    cat "$templates/copyright" - >"$docs/copyright"
   install -D -m 644 "$templates/lintian-overrides" "$root/usr/share/lintian/overrides/meshnet"
   local maintainer=${MAINTAINER:-$(git log -1 --format='%cn <%ce>')}
   printf 'meshnet (%s) stable; urgency=medium\n\n  * Build meshnet %s from commit %s.\n\n -- %s  %s\n' "$deb_version" \
     "$version" "$(git rev-parse HEAD | cut -c 1-12)" "$maintainer" "$(date -R -d "@$SOURCE_DATE_EPOCH")" |
     gzip -9n >"$docs/changelog.Debian.gz"
 
-  install "$templates"/{postinst,prerm,postrm} "$root/DEBIAN"
-  install -m 644 "$templates/triggers" "$root/DEBIAN"
+  install "$templates"/{preinst,postinst,prerm,postrm} "$root/DEBIAN"
   (cd "$root" && find usr -type f -print0 | sort -z | xargs -0 md5sum >DEBIAN/md5sums)
   # The sum of the sizes in KiB, as in deb-substvars(5). That of du would depend on the file system.
   cat - "$templates/control" >"$root/DEBIAN/control" <<END
@@ -160,8 +169,8 @@ Package: meshnet
 Version: $deb_version
 Architecture: $1
 Maintainer: $maintainer
-Installed-Size: $(find "$root/usr" -printf '%y %s %i\n' | awk '!seen[$3]++ { n += $1 == "d" ? 1 : int(($2 + 1023) / 1024) } END { print n }')
-Depends: python3 (>= ${pythons[0]}), python3 (<< 3.$((${pythons[-1]#3.} + 1))), libc6 (>= $glibc), iproute2, nftables
+Installed-Size: $(find "$root/usr" -printf '%y %s\n' | awk '{ n += $1 == "d" ? 1 : int(($2 + 1023) / 1024) } END { print n }')
+Depends: libc6 (>= $glibc), libgcc-s1, iproute2, nftables
 END
   # dpkg-deb lowers only the times that are later than SOURCE_DATE_EPOCH.
   find "$root" -exec touch -h -d "@$SOURCE_DATE_EPOCH" {} +
@@ -185,7 +194,9 @@ build_sbom() {
   # cyclonedx-py reads no dynamic version.
   sed "s/^dynamic = .*/version = \"$version\"/" "$src/pyproject.toml" >"$src/static.toml"
   quietly "$log" env -C "$src" "$tools/bin/cyclonedx-py" requirements --output-reproducible --pyproject static.toml \
-    --output-file "$dist/meshnet-$version.cdx.json" deploy/locks/runtime.txt
+    --output-file "$work/sbom.json" deploy/locks/runtime.txt
+  "$tools/bin/python" "$src/tools/extend_sbom.py" "$work/sbom.json" "$src/deploy/locks/interpreter.txt"
+  mv "$work/sbom.json" "$dist/meshnet-$version.cdx.json"
 }
 
 build_image() {
@@ -203,18 +214,16 @@ build_checksums() {
 }
 
 update_locks() {
-  local python
-  python=$(tr -d '\r' <.python-version)
-  local compile=("$uv" pip compile --quiet --universal --generate-hashes --python-version "$python" --only-binary :all:
+  local compile=("$uv" pip compile --quiet --universal --generate-hashes --python-version "$python_version" --only-binary :all:
     --custom-compile-command 'make lock' ${UPGRADE:+--upgrade})
   install_tools
   "${compile[@]}" --extra kubernetes pyproject.toml -o deploy/locks/runtime.txt
   "${compile[@]}" --group build -o deploy/locks/build.txt
   # The tools share an environment with the dependencies.
   "${compile[@]}" --group dist --constraints deploy/locks/runtime.txt -o deploy/locks/tools.txt
-  if [ -n "${UPGRADE:-}" ] || ! grep -qsF " python $python." deploy/locks/interpreter.txt; then
+  if [ -n "${UPGRADE:-}" ] || ! grep -qsF " python $python_version." deploy/locks/interpreter.txt; then
     command -v micromamba >/dev/null || die 'the lock file of the interpreter needs micromamba: please install it'
-    "$PYTHON" tools/lock_interpreter.py "$python" >"$work/interpreter.txt"
+    "$PYTHON" tools/lock_interpreter.py "$python_version" >"$work/interpreter.txt"
     cp "$work/interpreter.txt" deploy/locks
   fi
 }

@@ -75,7 +75,7 @@ install_python() {
   # These modules need libraries that the lock file omits. uuid works without _uuid.
   rm -r "$library"/{tkinter,turtle.py,sqlite3,curses}
   rm "$library"/lib-dynload/{_tkinter,_sqlite3,_curses,_curses_panel,readline,_bz2,_lzma,_uuid}.*
-  chmod 644 "$library"/lib-dynload/*
+  find "$library" -type f -exec chmod 644 {} +
   "$strip" --strip-unneeded "$tree/bin/$python" "$library"/lib-dynload/*
   # The host's tzdata replaces conda's.
   sed -i -E "s,^( *['\"]TZPATH['\"]: ['\"])[^'\"]*,\1/usr/share/zoneinfo," "$library"/_sysconfig*

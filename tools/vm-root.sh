@@ -1,8 +1,7 @@
 #!/usr/bin/env bash
 # Unpacks a Debian 12 without a compiler into .venv/engines/vm/root-ARCHITECTURE: tools/vm-root.sh ARCHITECTURE
-# It has a minimal system, and what the installation guide's `apt-get` line for pip adds to that.
-# tests/vm/test_vm_arm64.py boots it.
-# The root appears only when it is complete, and is rebuilt when this script or that line changes.
+# It has a minimal system without Python, and what the Debian package depends on. tests/vm/test_vm_arm64.py boots it.
+# The root appears only when it is complete, and is rebuilt when this script changes.
 
 # shellcheck source=tools/lib.sh
 . "$(dirname "$0")/lib.sh"
@@ -11,8 +10,7 @@
 
 [[ ${1:-} =~ ^[a-z0-9]+$ ]] || die 'usage: tools/vm-root.sh ARCHITECTURE'
 suite=bookworm part=$repo/.venv/engines/vm/root-$1
-packages=$(sed -n '/^### Install from a virtual environment/,$ s/^apt-get update && apt-get install -y //p' docs/guides/getting-started.md)
-stamp=$(cat tools/vm-root.sh - <<<"$packages" | sha256sum)
+stamp=$(sha256sum <tools/vm-root.sh)
 [ "$(cat "$part/.stamp" 2>/dev/null)" != "$stamp" ] || exit 0
 
 command -v mmdebstrap >/dev/null || die 'needs mmdebstrap: please install it'
@@ -27,12 +25,12 @@ root=$work/root
 
 say "unpacking Debian $suite for $1 into .venv/engines/vm"
 apt_acquire_settings >"$work/apt.conf"
-# The guide's line installs recommended packages too, so a compiler among them would show. The kernel loads modules
+# The guide's commands install recommended packages too, so a compiler among them would show. The kernel loads modules
 # with kmod.
 # shellcheck disable=SC2016  # mmdebstrap passes the root to its hooks as $1.
 quietly "$work/log" mmdebstrap --mode=root --variant=extract --architectures="$1" --skip=check/qemu \
   --aptopt="$work/apt.conf" --aptopt='APT::Sandbox::User "root"' --aptopt='APT::Install-Recommends "true"' \
-  --include="?essential" --include="apt kmod mount $packages" \
+  --include="?essential" --include="apt kmod mount iproute2 iputils-ping nftables" \
   --setup-hook='for name in bin lib lib64 sbin; do mkdir -p "$1/usr/$name"; ln -s "usr/$name" "$1/$name"; done' \
   --extract-hook='for package in "$1"/var/cache/apt/archives/*.deb; do
       dpkg-deb --field "$package"; printf "Status: install ok installed\n\n"
@@ -45,8 +43,6 @@ cp "$root/usr/share/base-passwd/group.master" "$root/etc/group"
 echo '127.0.0.1 localhost' >"$root/etc/hosts"
 ln -s mawk "$root/usr/bin/awk"
 mkdir -p "$root"/usr/local/bin "$root"/opt
-# Bytecode is the same on all architectures. The guest ignores that of another Python version.
-/usr/bin/python3 -m compileall -qq -s "$root" -p / "$root"/usr/lib/python3* || true
 # The guest has no network.
 : >"$root/etc/apt/sources.list"
 rm -rf "$root"/usr/share/{doc,info,locale,man}/*

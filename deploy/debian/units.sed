@@ -2,8 +2,6 @@
 /^# The meshnet node, as installed by/,/^# this file/c\
 # The meshnet node, which `meshnet install` enables. An upgrade of the package overwrites this file, so make changes\
 # with `systemctl edit meshnet`.
-# dpkg keeps the Python that the package depends on.
-/^# After a distribution upgrade/,/repair"'$/d
 # The first boot of a system image enables all units.
 /^Description=meshnet node$/a\
 Documentation=man:meshnet(1)\

@@ -1,25 +1,36 @@
-"""The memory footprint of a node with 20 peers."""
+"""The memory footprint of the Debian package's node with 20 peers."""
 
 from __future__ import annotations
 
 import asyncio
-import sys
+import shutil
+import subprocess
 from pathlib import Path
 
 import pytest
 
+from support.checkout import Checkout
 from support.measured_node import run_node_with_peers
 
 PEERS = 20
-# The budget is 40 MiB, which `make deep` checks on Debian 12's Python. Python 3.15 misses it
-# by 8 MiB, with its larger code objects and libraries, so its limit only detects growth.
-MAX_MEMORY_BYTES = (50 if sys.version_info[:2] == (3, 15) else 40) * 1024 * 1024
+MAX_MEMORY_MIB = 50
 
 
 @pytest.mark.slow
-def test_a_node_with_twenty_peers_fits_its_memory_budget(tmp_path: Path) -> None:
-    async def test() -> None:
-        async with run_node_with_peers(tmp_path, PEERS) as node:
-            assert node.memory_bytes() <= MAX_MEMORY_BYTES
+@pytest.mark.timeout(900)
+@pytest.mark.skipif(not shutil.which("dpkg-deb"), reason="not on this machine: no dpkg-deb")
+def test_packaged_node_with_twenty_peers_fits_its_memory_budget(tmp_path: Path) -> None:
+    [package] = Checkout(tmp_path / "checkout").build(tmp_path / "dist", "deb").iterdir()
+    subprocess.run(["dpkg-deb", "--extract", package, tmp_path], check=True)
+    program = tmp_path / "usr/lib/meshnet"
+    python = program / "bin/python"
+    # postinst compiles the bytecode. A node that compiles its own takes more memory.
+    subprocess.run([python, "-I", "-m", "compileall", "-q", program / "lib"], check=True)
 
-    asyncio.run(asyncio.wait_for(test(), 90))
+    async def measure_mib() -> float:
+        async with run_node_with_peers(tmp_path, PEERS, python=python) as node:
+            return node.memory_bytes() / 2**20
+
+    memory_mib = asyncio.run(asyncio.wait_for(measure_mib(), 90))
+    print(f"the node takes {memory_mib:.1f} MiB")
+    assert memory_mib <= MAX_MEMORY_MIB

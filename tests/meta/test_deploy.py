@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import configparser
 import json
+import os
 import re
 import shutil
 import subprocess
@@ -15,6 +16,7 @@ import pytest
 from meshnet.node.install import paths
 from meshnet.settings.options import EXIT_USAGE
 from meshnet.settings.paths import default_api_path
+from support.interpreter import PYTHON_VERSION, read_archives
 from support.requirements import list_requirements
 from support.settings import parse_options
 from support.tree import ROOT
@@ -156,6 +158,35 @@ def test_pytun_is_required_only_where_it_has_a_wheel(
     """Neither the image's build nor the README's installation has a compiler."""
     requirements = list_requirements(machine, python_version)
     assert any(each.startswith("python-pytun") for each in requirements) == has_wheel
+
+
+def test_interpreter_is_locked_for_both_architectures_and_names_no_host() -> None:
+    archives = read_archives()
+    pythons = {each.architecture: each.version for each in archives if each.name == "python"}
+    assert pythons.keys() == {"amd64", "arm64"}
+    for version in pythons.values():
+        assert version.startswith(f"{PYTHON_VERSION}."), "run `make lock`"
+    for each in archives:
+        assert re.fullmatch(r"linux-\w+/[\w.-]+\.conda", each.path)
+        assert re.fullmatch(r"[0-9a-f]{64}", each.sha256)
+
+
+@pytest.mark.skipif(not shutil.which("curl"), reason="curl is not installed")
+def test_interpreter_is_not_built_from_an_altered_archive(tmp_path: Path) -> None:
+    archive, mirror, cache = read_archives()[0], tmp_path / "mirror", tmp_path / "cache"
+    for altered in (mirror / archive.path, cache / archive.sha256):
+        altered.parent.mkdir(parents=True)
+        altered.write_text("another archive")
+    done = subprocess.run(
+        [ROOT / "tools/interpreter.sh", archive.architecture, tmp_path, "/python"],
+        env=os.environ | {"CONDA_FORGE": mirror.as_uri(), "ARCHIVES": str(cache)},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 1
+    assert f"{archive.path} does not have the SHA-256" in done.stderr
+    assert not any(each.is_file() for each in (tmp_path / "python").rglob("*"))
 
 
 def test_workflows_pin_each_action_to_a_commit() -> None:

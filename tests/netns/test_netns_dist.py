@@ -15,8 +15,8 @@ import pytest
 
 from kubernetes import images
 from meshnet.version import __version__
-from netns.tools import wait_until
 from support.checkout import Checkout
+from support.interpreter import PYTHON_VERSION, read_archives
 from support.matrix import deep_only
 from support.tree import ROOT
 
@@ -25,9 +25,11 @@ pytestmark = [
     pytest.mark.timeout(1500),
 ]
 
-PYTHONS = ("3.11", "3.12", "3.13", "3.14", "3.15")
+PYTHON = f"python{PYTHON_VERSION}"
 LOCK = (ROOT / "deploy/locks/runtime.txt").read_text()
 PINS = set(re.findall(r"^([\w.-]+)==(\S+)", LOCK, re.M))
+# The libraries of libc6 and libgcc-s1, on which the package depends.
+SYSTEM_LIBRARY = re.compile(r"ld-linux.*|lib(c|dl|gcc_s|m|pthread|rt|util)\.so\.\d")
 
 
 def read_output(*command, **options):
@@ -46,6 +48,19 @@ def check_manual(directory):
         assert (".SH FILES" if name == "meshnet" else ".SH SEE ALSO\n.BR meshnet (1)") in text
 
 
+def check_binaries(program):
+    """Check that the binaries are for arm64, relocated, and have all of their libraries."""
+    files = [each for each in program.rglob("*") if each.is_file() and not each.is_symlink()]
+    assert [each for each in files if b"_placehold_" in each.read_bytes()] == []
+    binaries = [each for each in files if each.read_bytes().startswith(b"\x7fELF")]
+    # ELF has the machine at offset 18, and 183 is EM_AARCH64.
+    assert {each.read_bytes()[18] for each in binaries} == {183}
+    dynamic = read_output("readelf", "--dynamic", *binaries)
+    needed = set(re.findall(r"\(NEEDED\).*\[(.*)\]", dynamic))
+    shipped = {each.name for each in program.glob("lib/*.so.*")}
+    assert {each for each in needed if not SYSTEM_LIBRARY.fullmatch(each)} == shipped
+
+
 @deep_only
 def test_package_for_another_platform_has_the_expected_layout(tmp_path):
     checkout, root = Checkout(tmp_path / "checkout"), tmp_path / "root"
@@ -59,7 +74,7 @@ def test_package_for_another_platform_has_the_expected_layout(tmp_path):
     for name in (
         "bin/meshnet",
         "lib/meshnet/docker-standby.py",
-        "lib/meshnet/lib/python3.13/site-packages/meshnet/features/view/page",
+        f"lib/meshnet/lib/{PYTHON}/site-packages/meshnet/features/view/page",
         "share/man/man1/meshnet.1.gz",
         "share/man/man1/meshnet-policy-apply.1.gz",
         "share/bash-completion/completions/meshnet",
@@ -69,17 +84,18 @@ def test_package_for_another_platform_has_the_expected_layout(tmp_path):
         assert (root / "usr" / name).exists(), name
     check_manual(root / "usr/share/man/man1")
 
-    # ELF has the machine at offset 18, and 183 is EM_AARCH64.
-    assert {each.read_bytes()[18] for each in root.rglob("*.so")} == {183}
-    for python in PYTHONS:
-        module = f"python{python}/site-packages/uvloop/loop.cpython-{python.replace('.', '')}-*.so"
-        assert any((root / "usr/lib/meshnet/lib").glob(module)), python
+    check_binaries(root / "usr/lib/meshnet")
+    copyright_text = (root / "usr/share/doc/meshnet/copyright").read_text()
+    for archive in read_archives():
+        if archive.architecture == "arm64":
+            assert f"{archive.name} {archive.version}: {archive.licence}" in copyright_text
+            assert (root / "usr/lib/meshnet/licenses" / archive.name).read_text()
     bundled = {tuple(each.stem.lower().split("-")) for each in root.rglob("*.dist-info")}
     pins = {(name.replace("-", "_"), version) for name, version in PINS}
     assert {name for name, _ in pins - bundled} == {"python_pytun"}  # It is only for amd64.
     assert bundled - pins == {("meshnet_ethernet", __version__)}
     # The package has the wheel's files, and the wheel is built from the sdist.
-    packages = root / "usr/lib/meshnet/lib/python3.13/site-packages"
+    packages = root / "usr/lib/meshnet/lib" / PYTHON / "site-packages"
     sources = read_output("git", "ls-files", "meshnet", ":!*.sh", cwd=checkout.directory).split()
     assert [name for name in sources if not (packages / name).exists()] == []
     for unit in root.rglob("*.service"):
@@ -106,42 +122,6 @@ def test_released_manifests_and_chart_name_the_released_image(tmp_path):
         assert re.findall(r'image: "(.*)"', manifest) == [image]
 
 
-@pytest.fixture(scope="module")
-def program(tmp_path_factory):
-    """The directory /usr/lib/meshnet of this host's package."""
-    directory = tmp_path_factory.mktemp("package")
-    [package] = Checkout(directory / "checkout").build(directory / "dist", "deb").iterdir()
-    subprocess.run(["dpkg-deb", "--extract", package, directory / "root"], check=True)
-    return directory / "root/usr/lib/meshnet"
-
-
-@deep_only
-@pytest.mark.skipif(not shutil.which("micromamba"), reason="not on this machine: no micromamba")
-@pytest.mark.parametrize("version", PYTHONS)
-def test_package_runs_a_node_with_each_python(program, tmp_path, version):
-    """conda-forge's Python stands in for the distribution's, such as Ubuntu 24.04's 3.12."""
-    conda = tmp_path / "conda"
-    create = ["micromamba", "create", "-qy", "-r", tmp_path.parent / "mamba", "-p", conda]
-    create += ["--override-channels", "-c", "conda-forge", f"python={version}"]
-    subprocess.run(create, env=os.environ | {"MAMBA_REGISTER_ENVS": "false"}, check=True)
-    system_python = program.parents[1] / "bin/python3"
-    system_python.unlink(missing_ok=True)
-    system_python.symlink_to(conda / "bin/python3")
-    (program / "pyvenv.cfg").write_text(f"home = {conda}/bin\n")
-    python = [program / "bin/python", "-I"]
-    imports = "import httpcore2, msgspec, yaml, meshnet; print(meshnet.__file__)"
-    assert read_output(*python, "-c", imports).startswith(f"{program}/lib/python{version}/")
-    api = tmp_path / "api"
-    options = ["--no-tap", "--listen=127.0.0.1:0", f"--state-dir={tmp_path}/state", f"--api={api}"]
-    with subprocess.Popen([*python, "-m", "meshnet.node", *options]) as node:
-        try:
-            wait_until(api.exists, 120, "the node's API")
-            report = read_output(*python, "-m", "meshnet", "report", f"--api={api}")
-        finally:
-            node.terminate()
-    assert (json.loads(report)["version"], node.returncode) == (__version__, 0)
-
-
 @deep_only
 def test_make_dist_builds_every_file_reproducibly(tmp_path):
     if not (shutil.which("podman") and (images.ENGINES / "image-base").exists()):
@@ -166,7 +146,10 @@ def test_make_dist_builds_every_file_reproducibly(tmp_path):
     assert f"/meshnet_ethernet-{__version__}.dist-info" in listing
 
     sbom = json.loads((dist / f"meshnet-{__version__}.cdx.json").read_text())
-    assert {(each["name"], each["version"]) for each in sbom["components"]} == PINS
+    interpreter = {(each.name, each.version) for each in read_archives()}
+    assert {(each["name"], each["version"]) for each in sbom["components"]} == PINS | interpreter
+    hashes = {hashed["content"] for each in sbom["components"] for hashed in each.get("hashes", ())}
+    assert hashes >= {each.sha256 for each in read_archives()}
     assert sbom["metadata"]["component"]["version"] == __version__
     helm = images.ENGINES / "helm/usr/bin/helm"
     for manifest in (

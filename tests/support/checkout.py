@@ -16,6 +16,7 @@ LATER_VERSION = f"{int(__version__.partition('.')[0]) + 1}.0.0"
 """A version that dpkg, pipx and uv all sort after the current one."""
 
 _BUILD_INPUTS = (
+    ".python-version",
     "meshnet",
     "deploy",
     "docs",

@@ -44,10 +44,10 @@ class MeasuredNode:
 
 @asynccontextmanager
 async def run_node_with_peers(
-    directory: Path, peers: int, *options: str
+    directory: Path, peers: int, *options: str, python: Path | None = None
 ) -> AsyncIterator[MeasuredNode]:
     """Run a node without a TAP device; yield it once all ``peers`` connections are established."""
-    process = _start(directory, options)
+    process = _start(directory, options, python)
     api = directory / "api.sock"
     try:
         listen = await _wait_for_listen_address(api)
@@ -71,8 +71,13 @@ async def run_node_with_peers(
         process.wait(10)
 
 
-def _start(directory: Path, options: tuple[str, ...]) -> subprocess.Popen[bytes]:
+def _start(
+    directory: Path, options: tuple[str, ...], python: Path | None
+) -> subprocess.Popen[bytes]:
     command = node_command(directory, "--network", "crowd", *options)
+    if python is not None:
+        # Without -I, Python would import meshnet from the working directory.
+        command[:1] = str(python), "-I"
     return subprocess.Popen(command, stderr=subprocess.DEVNULL, env=environment())
 
 

@@ -76,7 +76,7 @@ step 'containers and a service'
 head -c 1000000 /dev/urandom >/tmp/payload
 on 1 bash -ec 'ip netns add web; meshnet attach web'
 on 2 bash -ec 'for name in api guest; do ip netns add $name; meshnet attach $name; done'
-on 1 ip netns exec web python3 -c '
+on 1 ip netns exec web /usr/lib/meshnet/bin/python -c '
 import contextlib, socket
 server, payload = socket.create_server(("", 80)), open("/tmp/payload", "rb").read()
 while True:

@@ -12,6 +12,7 @@ import pytest
 
 from support.checkout import Checkout
 from support.guests import stream_console
+from support.interpreter import PYTHON_VERSION, install_user_python
 from support.matrix import deep_only
 from support.pages import page, section
 from support.prerequisites import require_git_commit
@@ -23,8 +24,8 @@ pytestmark = deep_only
 
 BASE = PARTS / "root-arm64"
 CLONE = Path("/root/meshnet")
-# Those of Debian 12, which tools/vm-root.sh unpacks.
-PYTHON_VERSION, GLIBC_MINOR = "3.11", 36
+# That of Debian 12, which tools/vm-root.sh unpacks.
+GLIBC_MINOR = 36
 
 
 def download_wheels(directory: Path) -> None:
@@ -44,8 +45,8 @@ def copy_work_tree(clone: Path) -> None:
         if (ROOT / name).is_file():
             (clone / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy2(ROOT / name, clone / name)
-    # This saves minutes of emulation if the host has the guest's version of Python.
-    compile_all = ["/usr/bin/python3", "-m", "compileall", "-q", "-d", CLONE / "meshnet"]
+    # This saves minutes of emulation.
+    compile_all = [sys.executable, "-m", "compileall", "-q", "-d", CLONE / "meshnet"]
     subprocess.run([*compile_all, clone / "meshnet"], check=True)
 
 
@@ -57,7 +58,8 @@ def read_commands(heading: str) -> list[str]:
 
 
 def prepare_pip(root: Path) -> list[str]:
-    """Provide the wheels, and return the guide's commands."""
+    """Provide Python and the wheels, and return the guide's commands."""
+    install_user_python(root, "/opt/python", "--platform=linux-aarch64")
     download_wheels(root / "wheels")
     return read_commands("Install from a virtual environment")
 
