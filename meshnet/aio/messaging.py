@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -13,15 +14,32 @@ from weakref import WeakValueDictionary
 from meshnet.aio import clock
 from meshnet.aio.gone_peers import IsGone, watch_peer
 from meshnet.aio.loop_check import get_loop, require_own_loop
-from meshnet.aio.rpc import Handler, RpcDriver, build_overload_error
-from meshnet.core.datapath.messaging import BUSY_REASON, ReliableMessaging
+from meshnet.aio.polling import poll_until
+from meshnet.aio.rpc import Handler, Question, RpcDriver, build_overload_error
+from meshnet.core.datapath.messaging import (
+    BUSY_REASON,
+    MAX_PAYLOAD_BYTES,
+    MAX_TOPIC_BYTES,
+    AckStatus,
+    ReliableMessaging,
+    compute_retransmit_delay_s,
+    describe_status,
+    pack_message,
+)
 from meshnet.core.rpc import TOPIC
+from meshnet.core.token_buckets import TokenBuckets
 from meshnet.errors import ConfigError, DeliveryError, LocalProtocolError
 from meshnet.events import MessageAnswered, MessageReceived
 from meshnet.ids import PeerName
+from meshnet.wire.cursor import Cursor, MalformedError
 
-# Backpressure: senders must wait while a reader has this many unread messages.
+# From wire.md section 5.8. A long message exceeds a datagram, and travels as an RPC request.
+MAX_MESSAGE_BYTES = 63 * 1024
+LONG_MESSAGE_TOPIC = "meshnet.message"
+
+# Backpressure: senders must wait while a reader has this many unread messages or bytes.
 MAX_UNREAD = 1024
+MAX_UNREAD_BYTES = 8 * 1024 * 1024
 # Unacknowledged `Mesh.send` calls per peer and topic, and in total, so that one unreachable peer or
 # slow reader does not delay the others. RPC messages have their own limits.
 MAX_SENDERS = 256
@@ -29,6 +47,11 @@ MAX_TOTAL_SENDERS = 1024
 
 _SENDER_LIMIT = "too many messages were unacknowledged"
 _STOPPED = "the mesh stopped"
+_PEER_TOO_OLD = (
+    f"the peer runs release 0.5, which accepts messages of at most {MAX_PAYLOAD_BYTES} bytes; "
+    "upgrade that peer, or send a shorter message"
+)
+_WARNING_INTERVAL_S = 60.0
 
 
 @require_own_loop
@@ -40,12 +63,14 @@ class Reader:
         self._router = post
         self._loop = get_loop(post)
         self._unread: deque[MessageReceived] = deque()
+        self._unread_bytes = 0
         self._arrived = asyncio.Event()
         self._entered = self._ended = False
 
     async def __aenter__(self) -> Self:
         self._router.subscribe(self)
-        self._entered = True
+        self._entered, self._ended = True, False
+        self._loop = get_loop(self._router)
         return self
 
     async def __aexit__(
@@ -74,17 +99,19 @@ class Reader:
             self._arrived.clear()
             await self._arrived.wait()
         message = self._unread.popleft()
-        self._router.release_backpressure(self)
+        self._unread_bytes -= len(message.payload)
+        self._router.update_backpressure(self)
         return message
 
     @property
     def is_behind(self) -> bool:
-        """True while so many messages are unread that senders must wait."""
-        return len(self._unread) >= MAX_UNREAD
+        """True while the queue of unread messages is full, so that senders must wait."""
+        return len(self._unread) >= MAX_UNREAD or self._unread_bytes >= MAX_UNREAD_BYTES
 
     def add(self, message: MessageReceived) -> None:
         """Queue a received message. Called by `Mesh`."""
         self._unread.append(message)
+        self._unread_bytes += len(message.payload)
         self._arrived.set()
 
     def end(self) -> None:
@@ -100,6 +127,8 @@ class _SendWindow:
     """
 
     def __init__(self) -> None:
+        self.admission = asyncio.Lock()
+        """Held while a message takes its slots, because partial holders could deadlock."""
         self._slots = asyncio.Semaphore(MAX_SENDERS)
         self._held: deque[object] = deque()
         self._finished: set[object] = set()
@@ -147,6 +176,10 @@ class MessageRouter:
         self._windows = WeakValueDictionary()
         self._callbacks: dict[int, Callable[[str], None]] = {}
         """Completion callbacks, keyed by message number."""
+        self._stalled_s: dict[tuple[PeerName, str], float] = {}
+        """For each reader that has accepted nothing since: how long a message waited in vain."""
+        self.warnings: TokenBuckets[PeerName] = TokenBuckets(1 / _WARNING_INTERVAL_S, burst=1)
+        """The rate limit of the warnings about each peer that misses published messages."""
         self._rpc: RpcDriver | None = None
         self._closed = False
 
@@ -155,6 +188,7 @@ class MessageRouter:
         """The RPC layer, created on the first request in either direction."""
         if self._rpc is None:
             self._rpc = RpcDriver(self.enqueue, self.drain, self._is_gone, self._loop)
+            self._rpc.add_handler(LONG_MESSAGE_TOPIC, self._receive_long)
             for topic, handler in self._builtin_handlers.items():
                 self._rpc.add_handler(topic, handler)
         return self._rpc
@@ -166,6 +200,7 @@ class MessageRouter:
             raise ConfigError(f"topic {reader.topic!r} already has a reader")
         self._readers[reader.topic] = reader
         self._topics.add(reader.topic)
+        self.update_backpressure(reader)
 
     def unsubscribe(self, reader: Reader) -> None:
         if self._readers.get(reader.topic) is reader:
@@ -174,42 +209,107 @@ class MessageRouter:
             self._busy.discard(reader.topic)
         reader.end()
 
-    def release_backpressure(self, reader: Reader) -> None:
-        if not reader.is_behind:
+    def update_backpressure(self, reader: Reader) -> None:
+        if self._readers.get(reader.topic) is not reader:
+            return
+        if reader.is_behind:
+            self._busy.add(reader.topic)
+        else:
             self._busy.discard(reader.topic)
 
     async def send(
-        self, peer: PeerName, topic: str, payload: bytes, timeout_s: float, *, fail_fast: bool
+        self,
+        peer: PeerName,
+        topic: str,
+        payload: bytes,
+        timeout_s: float,
+        *,
+        fail_fast: bool,
+        skip_stalled: bool = False,
     ) -> None:
-        """Send a message and wait for its acknowledgement. Raises DeliveryError on failure."""
+        """Send a message and wait for its acknowledgement. Raises DeliveryError on failure.
+
+        With ``skip_stalled``, do not wait for a full reader that has already cost ``timeout_s``.
+        """
         if self._closed:
             raise LocalProtocolError("cannot send a message: the mesh has stopped")
+        self._messaging.check_recipient(peer)
+        pack_message(topic, payload, MAX_MESSAGE_BYTES)
+        is_skipped = skip_stalled and self._stalled_s.get((peer, topic), 0.0) >= timeout_s
         async with watch_peer(self._is_gone, peer, fail_fast=fail_fast):
-            await self._send_in_window(peer, topic, payload, timeout_s)
+            await self._send_in_window(peer, topic, bytes(payload), timeout_s, not is_skipped)
+        self._stalled_s.pop((peer, topic), None)
 
     async def _send_in_window(
-        self, peer: PeerName, topic: str, payload: bytes, timeout_s: float
+        self, peer: PeerName, topic: str, payload: bytes, timeout_s: float, retries_busy: bool
     ) -> None:
+        # Each chunk of a long message can overtake other messages, so each needs a slot.
+        datagrams = max(1, math.ceil(len(payload) / MAX_PAYLOAD_BYTES))
+        transmit = self._transmit if datagrams == 1 else self._transmit_long
         window = self._windows.setdefault((peer, topic), _SendWindow())
         deadline, is_delayed = clock.now() + timeout_s, False
         try:
             async with AsyncExitStack() as slots:
                 async with asyncio.timeout(timeout_s):
                     is_delayed = window.is_full
-                    await slots.enter_async_context(window.hold_slot())
+                    async with window.admission:
+                        for _ in range(datagrams):
+                            is_delayed = is_delayed or window.is_full
+                            await slots.enter_async_context(window.hold_slot())
                     is_delayed = is_delayed or self._slots.locked()
                     await slots.enter_async_context(self._slots)
-                reason = await self._transmit(peer, topic, payload, deadline - clock.now())
+                reason = await transmit(peer, topic, payload, deadline - clock.now(), retries_busy)
         except TimeoutError:
             raise build_overload_error(_SENDER_LIMIT, timeout_s) from None
+        if reason == BUSY_REASON and not retries_busy:
+            raise DeliveryError(f"not delivered: {reason}", code=DeliveryError.OVERLOADED)
         if reason == BUSY_REASON:
+            self._record_stall(peer, topic, timeout_s)
             raise build_overload_error(reason, timeout_s)
         if reason and is_delayed and clock.now() >= deadline:
             raise build_overload_error(_SENDER_LIMIT, timeout_s)
         if reason:
             raise DeliveryError.from_reason(f"not delivered: {reason}")
 
-    async def _transmit(self, peer: PeerName, topic: str, payload: bytes, timeout_s: float) -> str:
+    def _record_stall(self, peer: PeerName, topic: str, waited_s: float) -> None:
+        stalls = {key: each for key, each in self._stalled_s.items() if not self._is_gone(key[0])}
+        stalls[peer, topic] = max(waited_s, stalls.get((peer, topic), 0.0))
+        self._stalled_s = stalls
+
+    async def _transmit_long(
+        self, peer: PeerName, topic: str, payload: bytes, timeout_s: float, retries_busy: bool
+    ) -> str:
+        """Send a long message as an RPC request; return the reason for a failure, or ""."""
+        request = pack_message(topic, payload, MAX_MESSAGE_BYTES)
+        deadline = clock.now() + timeout_s
+        reason, attempts = "no answer", 0
+        while not self._closed and (left_s := deadline - clock.now()) > 0:
+            try:
+                status = await self.rpc.request(
+                    peer, LONG_MESSAGE_TOPIC, request, left_s, fail_fast=False
+                )
+            except DeliveryError as error:
+                if error.code == DeliveryError.NO_HANDLER:
+                    return _PEER_TOO_OLD
+                if clock.now() >= deadline and error.code != DeliveryError.OVERLOADED:
+                    return reason
+                raise
+            reason = describe_status(status[0]) if status else "the response is empty"
+            if reason != BUSY_REASON or not retries_busy:
+                return reason
+            await self._sleep_until(
+                min(deadline, clock.now() + compute_retransmit_delay_s(attempts))
+            )
+            attempts += 1
+        return _STOPPED if self._closed else reason
+
+    async def _sleep_until(self, deadline: float) -> None:
+        """Sleep until ``deadline``, or until the mesh stops."""
+        await poll_until(lambda: self._closed or clock.now() >= deadline)
+
+    async def _transmit(
+        self, peer: PeerName, topic: str, payload: bytes, timeout_s: float, retries_busy: bool
+    ) -> str:
         """Retransmit a message until it is acknowledged; return the reason for a failure, or ""."""
         if self._closed:
             return _STOPPED
@@ -219,7 +319,7 @@ class MessageRouter:
             if not sent.done():
                 sent.set_result(reason)
 
-        number = self.enqueue(peer, topic, payload, timeout_s, on_done)
+        number = self.enqueue(peer, topic, payload, timeout_s, on_done, retries_busy)
         self._senders.add(sent)
         try:
             self.drain()
@@ -236,10 +336,12 @@ class MessageRouter:
         payload: bytes,
         timeout_s: float,
         on_done: Callable[[str], None],
+        retries_busy: bool = True,
     ) -> int:
         """Queue a message to a peer for the next I/O flush; ``on_done`` gets the error or ""."""
-        now = clock.now()
-        number = self._messaging.send(peer, topic, payload, timeout_s=timeout_s, now=now)
+        number = self._messaging.send(
+            peer, topic, payload, timeout_s=timeout_s, now=clock.now(), retries_busy=retries_busy
+        )
         self._callbacks[number] = on_done
         return number
 
@@ -251,8 +353,26 @@ class MessageRouter:
             self.rpc.receive(event)
         elif (reader := self._readers.get(event.topic)) is not None:
             reader.add(event)
-            if reader.is_behind:
-                self._busy.add(event.topic)
+            self.update_backpressure(reader)
+
+    def _receive_long(self, request: Question) -> bytes:
+        """Queue a long message for its reader, and return the `AckStatus`.
+
+        A request that waited for a full reader would hold a slot that all RPC topics share.
+        """
+        cursor = Cursor(request.payload)
+        try:
+            topic, payload = cursor.read_text(MAX_TOPIC_BYTES), cursor.read_rest()
+        except MalformedError as error:
+            raise DeliveryError(f"malformed message: {error}") from None
+        if len(payload) > MAX_MESSAGE_BYTES:
+            raise DeliveryError(f"the message exceeds {MAX_MESSAGE_BYTES} bytes")
+        if topic not in self._readers:
+            return bytes((AckStatus.NO_SUBSCRIBER,))
+        if topic in self._busy:
+            return bytes((AckStatus.BUSY,))
+        self.receive(MessageReceived(request.peer, topic, payload))
+        return bytes((AckStatus.DELIVERED,))
 
     def close(self) -> None:
         """Close all topic subscriptions, and fail all pending message sends and RPC requests."""

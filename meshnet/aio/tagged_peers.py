@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Mapping
+import logging
+from collections.abc import Mapping, Sequence
 
 from meshnet.aio import clock
-from meshnet.aio.messaging import MessageRouter
+from meshnet.aio.messaging import MAX_MESSAGE_BYTES, MessageRouter
 from meshnet.core.datapath.messaging import pack_message
 from meshnet.core.engine.engine import Engine
 from meshnet.core.topology.records import pack_tags
 from meshnet.errors import DeliveryError
 from meshnet.ids import PeerName
 from meshnet.values import Value
+
+_log = logging.getLogger("meshnet")
 
 
 class Peer(Value):
@@ -21,6 +24,13 @@ class Peer(Value):
     name: PeerName
     nickname: str
     tags: dict[str, str]
+
+
+class PublishResult(int):
+    """The number of peers that have acknowledged a message of `Mesh.publish`."""
+
+    missed: dict[PeerName, DeliveryError]
+    """The error of each other recipient, as `Mesh.send` would raise it."""
 
 
 def list_peers(engine: Engine, tags: Mapping[str, str]) -> list[Peer]:
@@ -38,16 +48,25 @@ def list_peers(engine: Engine, tags: Mapping[str, str]) -> list[Peer]:
 
 
 async def publish(
-    router: MessageRouter, peers: Iterable[Peer], topic: str, payload: bytes, timeout_s: float
-) -> int:
+    router: MessageRouter, peers: Sequence[Peer], topic: str, payload: bytes, timeout_s: float
+) -> PublishResult:
     """Send a message to all ``peers`` concurrently, and return how many have acknowledged it."""
-    pack_message(topic, payload)  # An invalid message is an error even without a recipient.
+    # An invalid message is an error even without a recipient.
+    pack_message(topic, payload, MAX_MESSAGE_BYTES)
 
-    async def send(peer: Peer) -> bool:
+    async def send(peer: PeerName) -> DeliveryError | None:
         try:
-            await router.send(peer.name, topic, payload, timeout_s, fail_fast=True)
-        except DeliveryError:
-            return False
-        return True
+            await router.send(peer, topic, payload, timeout_s, fail_fast=True, skip_stalled=True)
+        except DeliveryError as error:
+            # Peers routinely stop or read other topics. Few callers check for any other loss.
+            is_routine = error.code in (DeliveryError.NO_HANDLER, DeliveryError.PEER_GONE)
+            if not is_routine and router.warnings.take(peer, 1, clock.now()):
+                fields = {"peer": peer.short, "topic": topic, "reason": str(error)}
+                _log.warning("published message missed", extra=fields)
+            return error
+        return None
 
-    return sum(await asyncio.gather(*map(send, peers)))
+    errors = await asyncio.gather(*(send(peer.name) for peer in peers))
+    result = PublishResult(errors.count(None))
+    result.missed = {peer.name: error for peer, error in zip(peers, errors, strict=True) if error}
+    return result

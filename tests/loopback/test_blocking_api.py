@@ -267,6 +267,10 @@ def test_tags_events_and_messages(mesh, other):
         mesh.send(worker.name, "jobs", b"one", timeout_s=TIMEOUT_S)
         assert mesh.publish("jobs", b"all", role="worker", timeout_s=TIMEOUT_S) == 1
         assert [next(jobs).payload for _ in range(2)] == [b"one", b"all"]
+        long = bytes(63 * 1024)
+        mesh.send(worker.name, "jobs", long, timeout_s=TIMEOUT_S)
+        assert mesh.publish("jobs", long, timeout_s=TIMEOUT_S).missed == {}
+        assert [next(jobs).payload for _ in range(2)] == [long, long]
     assert list(jobs) == []
     assert mesh.publish("jobs", b"late") == 0
 

@@ -7,6 +7,7 @@ import pytest
 
 from meshnet import Mesh, MeshConfig
 from meshnet.core.topology.records import MAX_TAGS_BYTES
+from meshnet.errors import DeliveryError
 from meshnet.events import PeerGone, PeerReachable, TagsChanged
 from meshnet.types import Peer
 from support.polling import until
@@ -49,8 +50,8 @@ def test_invalid_tags_and_messages_are_refused_and_change_nothing():
                 await one.set_tags(port=80)
             with pytest.raises(TypeError):
                 one.peers(port=80)
-            with pytest.raises(ValueError, match="1024"):
-                await one.publish("topic", bytes(1025), role="none")
+            with pytest.raises(ValueError, match="64512"):
+                await one.publish("topic", bytes(63 * 1024 + 1), role="none")
             await until(lambda: other.peers(role="web"))
 
     run(test)
@@ -68,11 +69,14 @@ def test_publish_counts_the_readers_and_does_not_outwait_a_dead_peer():
 
             sender = await start("worker")
             roles = "worker", "worker", "web", "worker"
-            live, dead, web, _without_reader = [await start(r, sender.address) for r in roles]
+            live, dead, web, without_reader = [await start(r, sender.address) for r in roles]
             inboxes = [await stack.enter_async_context(m.read("t")) for m in (live, dead, web)]
             await sender.wait_connected(4, timeout_s=30)
             await until(lambda: len(sender.peers(role="worker")) == 3)
-            assert await sender.publish("t", b"first", role="worker", timeout_s=600) == 2
+            result = await sender.publish("t", b"first", role="worker", timeout_s=600)
+            assert result == 2
+            codes = {peer: error.code for peer, error in result.missed.items()}
+            assert codes == {without_reader.name: DeliveryError.NO_HANDLER}
 
             dead._driver._readers.remove_reader(dead._running.udp.fileno())
             publishing = asyncio.create_task(sender.publish("t", b"second", timeout_s=600))

@@ -49,21 +49,35 @@ class AckStatus(enum.IntEnum):
 
 
 BUSY_REASON = "its reader is too slow"
-"""The reason of a message that timed out after a BUSY acknowledgement."""
+"""The reason of a message that was abandoned after a BUSY acknowledgement."""
 _REJECTION_REASONS: dict[int, str] = {
     AckStatus.NO_SUBSCRIBER: f"{DeliveryError.NOBODY} reads this topic",
+    AckStatus.BUSY: BUSY_REASON,
     AckStatus.TOO_LATE: "too many later messages overtook it",
 }
 
 
-def pack_message(topic: str, payload: bytes) -> bytes:
+def describe_status(code: int) -> str:
+    """Return why a message with this `AckStatus` was not delivered, or "" if it was."""
+    return "" if code == AckStatus.DELIVERED else _REJECTION_REASONS.get(code, f"refused ({code})")
+
+
+def compute_retransmit_delay_s(attempts: int) -> float:
+    """Return the backoff of a message that has been retransmitted ``attempts`` times."""
+    return compute_backoff_s(
+        attempts,
+        min_s=MIN_RETRANSMIT_BACKOFF_S,
+        max_s=MAX_RETRANSMIT_BACKOFF_S,
+        factor=RETRANSMIT_BACKOFF_FACTOR,
+    )
+
+
+def pack_message(topic: str, payload: bytes, max_bytes: int = MAX_PAYLOAD_BYTES) -> bytes:
     """Encode the topic and the payload of a message. Raises TypeError or ValueError."""
     if not isinstance(payload, bytes | bytearray | memoryview):
         raise TypeError(f"invalid payload {payload!r}: expected bytes")
-    if len(payload) > MAX_PAYLOAD_BYTES:
-        raise ValueError(
-            f"message of {len(payload)} bytes is too long: at most {MAX_PAYLOAD_BYTES}"
-        )
+    if (size := memoryview(payload).nbytes) > max_bytes:
+        raise ValueError(f"message of {size} bytes is too long: at most {max_bytes}")
     return pack_text(topic, MAX_TOPIC_BYTES) + payload
 
 
@@ -72,6 +86,7 @@ class _UnackedMessage:
     peer: PeerName
     body: bytes
     deadline: float
+    retries_busy: bool
     attempts: int = 0
     reason: str = "no answer"
 
@@ -122,22 +137,37 @@ class ReliableMessaging:
         self.busy_topics: set[str] = set()
         """Topics whose subscribers cannot keep up."""
 
+    def check_recipient(self, peer: PeerName) -> None:
+        """Raise LocalProtocolError if ``peer`` is the local peer."""
+        if peer == self._our_name:
+            raise LocalProtocolError("cannot send a message to the local peer itself")
+
     def send(
-        self, peer: PeerName, topic: str, payload: bytes, *, timeout_s: float, now: float
+        self,
+        peer: PeerName,
+        topic: str,
+        payload: bytes,
+        *,
+        timeout_s: float,
+        now: float,
+        retries_busy: bool = True,
     ) -> int:
         """Start sending a message, and return the number that its `MessageAnswered` will carry.
+
+        Unless ``retries_busy``, the first BUSY acknowledgement fails the message.
 
         Raises ValueError for an invalid topic or oversized payload, TypeError for a wrong type, and
         LocalProtocolError if too many messages are unacknowledged or ``peer`` is the local peer.
         """
-        if peer == self._our_name:
-            raise LocalProtocolError("cannot send a message to the local peer itself")
+        self.check_recipient(peer)
         packed = pack_message(topic, payload)
         if len(self._unacked) >= MAX_UNACKED:
             raise LocalProtocolError(f"{MAX_UNACKED} messages are already unacknowledged")
         number, self._next_number = self._next_number, self._next_number + 1
         header = self._life.to_bytes(8, "big") + number.to_bytes(8, "big")
-        self._unacked[number] = _UnackedMessage(peer, header + packed, now + timeout_s)
+        self._unacked[number] = _UnackedMessage(
+            peer, header + packed, now + timeout_s, retries_busy
+        )
         self._send(number, now)
         return number
 
@@ -176,15 +206,9 @@ class ReliableMessaging:
         message = self._unacked[number]
         # Without a session this attempt is lost, but one may exist by the next retransmission.
         self._transmitter.send_part(message.peer, pack_part(PartType.MESSAGE, message.body), now)
-        wait_s = compute_backoff_s(
-            message.attempts,
-            min_s=MIN_RETRANSMIT_BACKOFF_S,
-            max_s=MAX_RETRANSMIT_BACKOFF_S,
-            factor=RETRANSMIT_BACKOFF_FACTOR,
-        )
         # The pace must leave a message with a short timeout several attempts.
         pace_s = min(self._get_pace_s(now), (message.deadline - now) / 4)
-        wait_s = max(wait_s, pace_s)
+        wait_s = max(compute_retransmit_delay_s(message.attempts), pace_s)
         message.attempts += 1
         self._timers.set(number, min(now + wait_s, message.deadline))
 
@@ -225,11 +249,8 @@ class ReliableMessaging:
         message = self._unacked.get(number)
         if message is None or message.peer != peer or life != self._life:
             return
-        if code == AckStatus.BUSY:
+        if code == AckStatus.BUSY and message.retries_busy:
             message.reason = BUSY_REASON
             return
         self.cancel(number)
-        reason = (
-            "" if code == AckStatus.DELIVERED else _REJECTION_REASONS.get(code, f"refused ({code})")
-        )
-        self._events.append(MessageAnswered(number, reason))
+        self._events.append(MessageAnswered(number, describe_status(code)))
