@@ -13,7 +13,7 @@ from meshnet.aio.messaging import Reader
 from meshnet.aio.process.supervisor import Process, ProcessReport
 from meshnet.aio.rpc import Answer, Handler, Question
 from meshnet.aio.shared_map import MapChange
-from meshnet.aio.tagged_peers import Peer
+from meshnet.aio.tagged_peers import Peer, PublishResult
 from meshnet.core.discovery.target import TargetHistory
 from meshnet.core.engine.engine import Engine
 from meshnet.core.fastpath.handover import FastPathHandover, HeldTunnel
@@ -93,6 +93,7 @@ __all__ = [
     "PolicyReport",
     "Process",
     "ProcessReport",
+    "PublishResult",
     "PublishedPort",
     "Question",
     "Reader",

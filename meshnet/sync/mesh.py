@@ -27,7 +27,7 @@ from meshnet.aio.replication import is_successful_exit
 from meshnet.aio.rpc import Question
 from meshnet.aio.shared_map import BYTES, Codec, MapChange
 from meshnet.aio.shared_map import Map as AsyncMap
-from meshnet.aio.tagged_peers import Peer
+from meshnet.aio.tagged_peers import Peer, PublishResult
 from meshnet.crdt.base import Lattice
 from meshnet.crdt.dots import Origin
 from meshnet.errors import DeliveryError
@@ -172,9 +172,11 @@ class Mesh(Portal[AsyncMesh]):
             lambda mesh: mesh.send(peer, topic, payload, timeout_s=timeout_s, fail_fast=fail_fast)
         )
 
-    def publish(self, topic: str, payload: bytes, /, *, timeout_s: float = 5.0, **tags: str) -> int:
+    def publish(
+        self, topic: str, payload: bytes, /, *, timeout_s: float = 5.0, **tags: str
+    ) -> PublishResult:
         """Send a message to each peer with these tags; see `meshnet.Mesh.publish`."""
-        count: int = self.call(
+        count: PublishResult = self.call(
             lambda mesh: mesh.publish(topic, payload, timeout_s=timeout_s, **tags)
         )
         return count
