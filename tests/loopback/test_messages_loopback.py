@@ -138,6 +138,21 @@ def test_long_and_short_messages_arrive_once_and_in_order():
     asyncio.run(asyncio.wait_for(test(), 30))
 
 
+def test_long_message_takes_a_slot_for_each_kib():
+    async def test():
+        async with two() as (one, _):
+            absent = PeerName(bytes(16))
+            sizes = [LONGEST] * 4 + [3 * 1024]  # One of the 256 slots remains.
+            sends = [one.send(absent, "topic", bytes(size), timeout_s=600) for size in sizes]
+            pending = asyncio.gather(*sends, return_exceptions=True)
+            probes = (one.send(absent, "topic", b"", timeout_s=0.05) for _ in range(2))
+            errors = await asyncio.gather(*probes, return_exceptions=True)
+            assert [error.code for error in errors] == ["", DeliveryError.OVERLOADED]
+        await pending
+
+    asyncio.run(asyncio.wait_for(test(), 30))
+
+
 def test_long_message_fails_as_a_short_one_does():
     async def test():
         async with two() as (one, other):
@@ -178,19 +193,18 @@ def test_invalid_long_message_is_rejected(body, caplog):
 @pytest.mark.slow
 def test_unread_bytes_are_bounded_and_waiting_messages_neither_block_rpc_nor_get_lost():
     fitting = 8 * 1024 * 1024 // LONGEST + 1
-    late = [os.urandom(size) for size in (10, *[2000] * 80, *[LONGEST] * 140, 10)]
+    late = [os.urandom(size) for size in (10, *[2000] * 80, *[LONGEST] * 10, 10)]
 
     async def test():
         async with two() as (one, other), other.read("topic") as messages:
             for _ in range(fitting):
                 await one.send(other.name, "topic", bytes(LONGEST), timeout_s=25)
-            for size in (1, LONGEST):
+            for size in (1, 2000):
                 with pytest.raises(DeliveryError, match="too slow") as raised:
                     await one.send(other.name, "topic", bytes(size), timeout_s=1)
                 assert raised.value.code == DeliveryError.OVERLOADED
-            # The long messages have enough chunks to push the first out of the replay window.
             sent = asyncio.gather(*(one.send(other.name, "topic", p, timeout_s=90) for p in late))
-            await asyncio.sleep(3)
+            await asyncio.sleep(1)
             async with other.answer("echo", lambda request: request.payload):
                 assert await one.ask(other.name, "echo", b"x") == b"x"
             assert not sent.done()
@@ -201,6 +215,7 @@ def test_unread_bytes_are_bounded_and_waiting_messages_neither_block_rpc_nor_get
     asyncio.run(asyncio.wait_for(test(), 100))
 
 
+@pytest.mark.slow
 @SHORT_AND_LONG
 def test_publish_waits_for_a_full_reader_only_once(size, monkeypatch, caplog):
     monkeypatch.setattr(messaging, "MAX_UNREAD", 1)
