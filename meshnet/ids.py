@@ -17,7 +17,7 @@ ENFORCES_POLICY = 1 << 1
 SUPPORTS_SERVICES = 1 << 2
 """The capability of a peer whose node runs the feature `services` (wire.md section 6.4)."""
 PROVISIONAL_MTU = 1 << 4
-"""The capability bit of a joining node that has yet to adopt an MTU (wire.md section 7.3)."""
+"""The capability bit of a peer without a vote on the overlay MTU (wire.md section 7.3)."""
 TRANSIENT = 1 << 5
 """The capability bit of a program's peer, which has a short lease (wire.md section 6.4)."""
 EXTENDED_CHECKS = 1 << 7

@@ -65,7 +65,8 @@ class ConnectionReport(TypedDict):
     """One linked peer or, if ``peer`` is empty, one address that is being dialled.
 
     ``reason`` explains a state other than ``established``. ``fastpath`` explains why an available
-    fast path is not used. ``loss`` is a fraction from 0 to 1. ``mtu`` is the peer's overlay MTU.
+    fast path is not used. ``loss`` is a fraction from 0 to 1. ``mtu`` is the peer's overlay MTU,
+    or null for a library peer without a frame port.
     ``path_mtu`` is the confirmed underlay path MTU: initially 576 bytes (1280 for IPv6), rising
     once large frames are sent. ``train_limit`` is the most datagrams that are encrypted together
     for the peer; 0 means that each is encrypted alone. Unknown values are null.

@@ -261,12 +261,12 @@ class Reporter:
         state = self._sessions.get_state(peer)
         record = self._records.get(peer)
         session = state.current if state is not None else None
-        mtu = record.overlay_mtu if record is not None else None
+        mtu = record.frame_mtu if record is not None else None
         reason = state.reason if state is not None else ""
         if state is not None and state.path == "relay":
             finding = explain_nat(self._components, state)
             reason = finding.text if finding is not None else reason
-        if not reason and mtu is not None and mtu != self._overlay_mtu:
+        if not reason and self._components.config.differs_in_mtu(record):
             reason = f"overlay MTU differs: {self._overlay_mtu} here, {mtu} there"
         direct = session is not None and isinstance(session.remote, Endpoint)
         is_usable = state is not None and self._is_usable(state)
@@ -328,7 +328,7 @@ class Reporter:
             "cipher": "",
             "rtt_ms": None,
             "loss": None,
-            "mtu": record.overlay_mtu if record is not None else None,
+            "mtu": record.frame_mtu if record is not None else None,
             "path_mtu": None,
             "train_limit": None,
         }

@@ -127,6 +127,12 @@ class LocalState:
             self._description = self._description.replaced(endpoints=endpoints)
             self._publish()
 
+    def set_overlay_mtu(self, overlay_mtu: int, now: float) -> None:
+        """Replace the announced overlay MTU, and schedule the peer record if it changed."""
+        if overlay_mtu != self._description.overlay_mtu:
+            self._description = self._description.replaced(overlay_mtu=overlay_mtu)
+            self._publish_by(now)
+
     def set_tags(self, tags: Mapping[str, str]) -> None:
         """Replace the announced tags, and publish the peer record. Raises as `pack_tags` does."""
         pack_tags(tags.items())

@@ -9,6 +9,7 @@ from meshnet.core.engine.symptoms import CONFLICT_TTL_S, CONVERGENCE_S, Symptoms
 from meshnet.crdt import LwwMap
 from meshnet.errors import DropReason
 from meshnet.events import ContentIgnored, FloodLimited, LoopSuspected, PeerDiscovered
+from meshnet.ids import ENFORCES_POLICY, PROVISIONAL_MTU, TRANSIENT
 from meshnet.testing import Cluster, Host
 from meshnet.troubles import Trouble, TroubleTable
 from support.matrix import sample
@@ -165,6 +166,16 @@ def test_mtu_mismatch_is_reported_with_both_values(cluster: Cluster) -> None:
     assert (trouble.id, trouble.about) == ("mtu-differs", str(last.name))
     assert "1300" in trouble.text
     assert str(first.engine.config.overlay_mtu) in trouble.text
+
+
+@pytest.mark.parametrize(
+    ("capabilities", "expected"),
+    [(PROVISIONAL_MTU, []), (PROVISIONAL_MTU | TRANSIENT | ENFORCES_POLICY, ["mtu-differs"])],
+    ids=["a library peer without a frame port", "a program on the overlay"],
+)
+def test_mtu_matters_only_for_a_peer_with_frames(cluster: Cluster, capabilities, expected) -> None:
+    for host in meshed(cluster, overlay_mtu=1300, capabilities=capabilities):
+        assert [trouble.id for trouble in Watcher(host).after(60)] == expected
 
 
 def assign_address(host: Host, number: int, address: str) -> None:

@@ -14,7 +14,7 @@ from meshnet.events import (
     SessionEstablished,
     SessionLost,
 )
-from meshnet.ids import PROVISIONAL_MTU
+from meshnet.ids import ENFORCES_POLICY, PROVISIONAL_MTU
 from meshnet.testing import Cluster, Host
 from meshnet.testing.emulator import Transport
 from support.samples import BROADCAST, ethernet, mac
@@ -348,7 +348,8 @@ def test_losing_all_links_is_not_mistaken_for_a_shutdown() -> None:
 def test_provisional_mtu_is_no_mismatch_until_it_is_final() -> None:
     cluster = Cluster()
     one = cluster.add("one")
-    joining = cluster.add("joining", overlay_mtu=1400, capabilities=PROVISIONAL_MTU)
+    bits = ENFORCES_POLICY | PROVISIONAL_MTU
+    joining = cluster.add("joining", overlay_mtu=1400, capabilities=bits)
     joining.connect(one)
     cluster.run_until(cluster.meshed, within_s=10)
     cluster.run_for(5)
