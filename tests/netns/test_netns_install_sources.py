@@ -3,8 +3,6 @@
 Only pip uses this machine's network.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -85,12 +85,13 @@ class Bundle:
     @property
     def is_installed(self) -> bool:
         """True if the install directory holds exactly this copy of meshnet, and it works."""
+        if all(each.is_relative_to(BUNDLE_DIR) for each in (_PACKAGE, Path(sys.base_prefix))):
+            return True  # This process runs from the copy, or from the container image's tree.
         try:
             installed = _read_manifest()
         except OSError, ValueError:
             return False
-        is_running_copy = _PACKAGE.is_relative_to(BUNDLE_DIR.resolve())
-        return is_running_copy or (installed == self._manifest and is_runnable())
+        return bool(installed == self._manifest) and is_runnable()
 
     def describe_change(self) -> str:
         """Describe the installation, with the replaced version. Call this before `activate`."""

@@ -1,7 +1,5 @@
 """A relocated program loads the libraries of its own tree, however it was linked."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess
@@ -25,42 +23,45 @@ int main(int count, char **arguments) {
 EXTENSION = "char *helper(void); char *extension(void) { return helper(); }"
 
 
-def compile_c(source, output, *options):
-    require("a C compiler", "cc", "--version")
-    command = ["cc", "-fPIC", "-x", "c", "-", "-o", output, *options]
+def compile_c(source, output, *options, compiler="cc"):
+    require("a C compiler", compiler, "--version")
+    command = [compiler, "-fPIC", "-x", "c", "-", "-o", output, *options]
     subprocess.run(command, input=source, text=True, check=True)
 
 
-def build_libraries(directory, text):
+def build_libraries(directory, text, compiler):
     for name in ("core", "helper"):
         source = f'char *{name}(void) {{ return "{text}"; }}'
-        compile_c(source, directory / f"lib{name}.so", "-shared")
+        compile_c(source, directory / f"lib{name}.so", "-shared", compiler=compiler)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "linking",
+    ("compiler", "linking"),
     [
-        pytest.param("--enable-new-dtags,-rpath,{lib}", id="pyenv on Debian"),
-        pytest.param("--disable-new-dtags,-rpath,{lib}", id="pyenv on RHEL"),
-        pytest.param("--disable-new-dtags,-rpath,$ORIGIN/../lib", id="conda-forge and uv"),
-        pytest.param("--as-needed", id="a distribution"),
-        pytest.param("--spare-dynamic-tags=1", id="no spare entry"),
+        pytest.param("cc", "--enable-new-dtags,-rpath,{lib}", id="pyenv on Debian"),
+        pytest.param("cc", "--disable-new-dtags,-rpath,{lib}", id="pyenv on RHEL"),
+        pytest.param("cc", "--disable-new-dtags,-rpath,$ORIGIN/../lib", id="conda-forge"),
+        pytest.param("cc", "--as-needed", id="a distribution"),
+        pytest.param("cc", "--spare-dynamic-tags=1", id="no spare entry"),
+        pytest.param("musl-gcc", "--as-needed", id="musl"),
     ],
 )
-def test_copy_ignores_the_libraries_of_its_source(tmp_path, linking):
+def test_copy_ignores_the_libraries_of_its_source(tmp_path, compiler, linking):
     source, copy = tmp_path / "source", tmp_path / "copy"
     for name in ("bin", "lib"):
         (source / name).mkdir(parents=True)
-    build_libraries(source / "lib", "copied")
+    build_libraries(source / "lib", "copied", compiler)
     options = (f"-L{source}/lib", "-Wl," + linking.format(lib=source / "lib"))
-    compile_c(PROGRAM, source / "bin/program", *options, "-lcore", "-ldl")
-    compile_c(EXTENSION, source / "lib/extension.so", *options, "-shared", "-lhelper")
+    compile_c(PROGRAM, source / "bin/program", *options, "-lcore", "-ldl", compiler=compiler)
+    compile_c(
+        EXTENSION, source / "lib/extension.so", *options, "-shared", "-lhelper", compiler=compiler
+    )
 
     shutil.copytree(source, copy)
     for path in copy.glob("*/*"):
         relocate(path, is_executable=path.name == "program")
-    build_libraries(source / "lib", "upgraded")
+    build_libraries(source / "lib", "upgraded", compiler)
     output = subprocess.check_output([copy / "bin/program", copy / "lib/extension.so"], text=True)
     assert output == "copied copied"
 
