@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, NoReturn, TextIO, cast
 
 from meshnet._platform.commands import exit_unless_linux
+from meshnet._util import option_names
 from meshnet._util.startup import suspend_garbage_collection
 
 exit_unless_linux()  # The imports below would fail.
@@ -171,6 +172,7 @@ class _JsonOutput:
 
 def main() -> None:
     """Run the command line, and map errors to messages and exit statuses."""
+    option_names.names_options = True
     if sys.stdout and "--json" in takewhile(lambda each: each != "--", sys.argv[1:]):
         sys.stdout = cast(TextIO, _JsonOutput(sys.stdout))
     # `run` and `lab` pass their arguments on to another program, which may need a token.

@@ -11,6 +11,8 @@ from __future__ import annotations
 
 import enum
 
+from meshnet._util.option_names import adapt_options
+
 MAX_MESSAGE_CHARACTERS = 1000
 """The length beyond which the middle of an error message is elided."""
 # Longer than a path or a host name in ordinary use.
@@ -19,6 +21,9 @@ _MAX_WORD_CHARACTERS = 260
 
 class MeshError(Exception):
     """The base class of all errors that meshnet raises deliberately; any other is a bug."""
+
+    def __str__(self) -> str:
+        return adapt_options(super().__str__())
 
 
 def sole(error: BaseException) -> BaseException:
@@ -158,6 +163,9 @@ class ApiError(MeshError):
     def __init__(self, text: str, code: str = "") -> None:
         super().__init__(shorten(text))
         self.code = code
+
+    def __str__(self) -> str:
+        return Exception.__str__(self)  # The options in the message are those of the node.
 
 
 class CloseCode(enum.IntEnum):

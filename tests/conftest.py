@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from meshnet._util import option_names
 from runner.essential import is_selected, load_essential_ids
 from support.engines import add_unpacked_to_environment
 from support.matrix import IS_DEEP, SEARCH_SEED, is_deep_only, is_search_only, is_searched
@@ -21,6 +22,8 @@ _SYSTEM_TIERS = ("browser", "kubernetes", "netns", "portable", "uml", "vm")
 
 add_unpacked_to_environment()
 register_shared_tests()
+# Many tests run a node's parts in this process. test_option_names.py covers the library's terms.
+option_names.names_options = True
 # The tests start thousands of processes. Without cached bytecode, each would compile the project.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 # A shell's background job ignores SIGINT, and so would the commands that the tests interrupt.

@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import logging
 
+from meshnet._util.option_names import adapt_options
+
 # The standard LogRecord attributes. Any other attribute is a structured field.
 _STANDARD_ATTRIBUTES = frozenset(
     {*vars(logging.makeLogRecord({})), "message", "asctime", "taskName"}
@@ -22,6 +24,8 @@ class _Message(str):
 
 def attach_fields(record: logging.LogRecord) -> bool:
     """Make the standard formatters show a record's fields. This is a filter that drops nothing."""
+    if isinstance(reason := vars(record).get("reason"), str):
+        record.reason = adapt_options(reason)
     if isinstance(record.msg, str) and not record.args:
         message = _Message(record.msg)
         message.fields = get_fields(record)

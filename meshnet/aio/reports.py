@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Protocol
 
+from meshnet._util.option_names import adapt_options
 from meshnet.aio import clock
 from meshnet.aio.config import MeshConfig
 from meshnet.aio.driver.driver import Driver
@@ -164,4 +165,4 @@ def _describe_offloads(
         found |= port.offloads
     if driver is not None:
         found |= driver.frame_io.disabled_offloads
-    return {offload.value: reason or "on" for offload, reason in found.items()}
+    return {offload.value: adapt_options(reason) or "on" for offload, reason in found.items()}

@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable
 from functools import partial
 from typing import TYPE_CHECKING
 
+from meshnet._util.option_names import adapt_options
 from meshnet._util.ticks import compute_poll_delay
 from meshnet.aio import clock
 from meshnet.aio.net.overload import OverloadDetector
@@ -34,6 +35,8 @@ CHECK_TIMEOUT_S = 2.0
 POLL_INTERVAL_S = 5.0
 # Each poll scans the lost peers, so a node that has many polls less often. Reports stay current.
 _MANY_LOST, _MANY_LOST_INTERVAL_S = 256, 20.0
+# A program's own troubles may name its own options.
+_LIBRARY_SOURCES = "mesh.", "fastpath"
 
 HealthCheck = Callable[[], Iterable[Trouble]]
 
@@ -120,7 +123,13 @@ class Troubles:
 
         Raises TypeError unless every item is a `Trouble` with string fields.
         """
-        self._table.tell(source, _validate_troubles(troubles), clock.now())
+        found = _validate_troubles(troubles)
+        if source.startswith(_LIBRARY_SOURCES):
+            found = [
+                each.replaced(text=adapt_options(each.text), advice=adapt_options(each.advice))
+                for each in found
+            ]
+        self._table.tell(source, found, clock.now())
         self._notify_changes()
 
     def follow(self, source: str, find: HealthCheck, *, in_thread: bool = False) -> None:

@@ -8,6 +8,7 @@ from itertools import islice
 from typing import Literal
 
 from meshnet import report
+from meshnet._util.option_names import adapt_options
 from meshnet.core.discovery.target import LEFT_TEXT, DialFailure, Target, TargetState
 from meshnet.core.engine.components import Components
 from meshnet.core.engine.departures import compute_expiry
@@ -202,7 +203,7 @@ class Reporter:
                     "state": target.state.value,
                     "failures": target.consecutive_failures,
                     "next_try_s": round(max(0.0, next_try - now), 3) if next_try else None,
-                    "reason": LEFT_TEXT if target.has_left else target.reason,
+                    "reason": LEFT_TEXT if target.has_left else adapt_options(target.reason),
                     "has_left": target.has_left,
                 }
             )
@@ -277,9 +278,9 @@ class Reporter:
             "address": str(session.remote) if session is not None and direct else address,
             "direction": "outbound" if self._name < peer else "inbound",
             "state": "established" if is_usable else "connecting",
-            "reason": reason,
+            "reason": adapt_options(reason),
             "path": self._path(state) if state is not None and is_usable else "",
-            "fastpath": down_reason,
+            "fastpath": adapt_options(down_reason),
             "encrypted": session is None or not session.is_clear,
             "cipher": self._cipher_name(session, peer),
             "rtt_ms": round(state.rtt_s * 1e3, 3) if state and state.rtt_s is not None else None,
@@ -321,7 +322,7 @@ class Reporter:
             "address": str(target),
             "direction": "outbound",
             "state": states.get(target.state, "retrying"),
-            "reason": target.reason,
+            "reason": adapt_options(target.reason),
             "path": "",
             "fastpath": "",
             "encrypted": False,

@@ -14,6 +14,7 @@ from ipaddress import IPv6Interface, IPv6Network, ip_network
 from typing import Self
 from weakref import WeakSet
 
+from meshnet._util.option_names import adapt_options
 from meshnet.aio import clock
 from meshnet.aio.loop_check import get_loop, require_own_loop
 from meshnet.aio.mesh import Mesh
@@ -458,7 +459,8 @@ class Addresses:
         yield from report_forgers(self._channel)
         if error := self._persister.error:
             text = f"allocation is suspended, as the state cannot be written: {error}"
-            yield Trouble("disk", text, "", "Free space on the disk of --state-dir, or replace it.")
+            advice = adapt_options("Free space on the disk of --state-dir, or replace it.")
+            yield Trouble("disk", text, "", advice)
         if self._exhausted_subnet is not None:
             yield Trouble("no-free-address", self._explain_exhaustion(self._exhausted_subnet))
         yield from self._reclaimer.report_stranded(self.range)
