@@ -4,6 +4,7 @@ python examples/shared_addresses.py
 """
 
 import asyncio
+from ipaddress import ip_interface
 
 from meshnet import Addresses, Mesh, MeshConfig
 from meshnet.errors import MeshError
@@ -17,7 +18,8 @@ async def main() -> None:
         Addresses(other, "10.32.0.0/24") as there,
     ):
         web = await here.allocate("web")
-        print("web has", web)
+        # `meshnet.tap.add_address` needs the address with the prefix length of its range.
+        print("web has", ip_interface((web, here.range.prefixlen)))
         print("db has", await there.allocate("db"))
         try:
             await there.claim("new web", web)

@@ -40,14 +40,18 @@ def main() -> None:
     if ours.value != 7:
         sys.exit("a duplicate delta was counted twice")
 
-    # A map, serialised to the entries that channels replicate and persist.
+    # A merged map. `to_entries` encodes only one writer's share, so serialise each writer's.
     names = LwwMap()
     names.apply(names.put(ALICE, "www", b"10.32.0.5"))
-    entries = names.to_entries(ALICE.peer)
-    if LwwMap.from_entries(entries, ALICE.peer) != names:
+    names.apply(names.put(BOB, "db", b"10.32.0.6"))
+    shares = {writer: names.to_entries(writer) for writer in (ALICE.peer, BOB.peer)}
+    restored = LwwMap()
+    for writer, entries in shares.items():
+        restored.apply(LwwMap.from_entries(entries, writer))
+        for key, value in entries.items():
+            print(f"one entry: {key!r} -> {value!r}")
+    if restored != names:
         sys.exit("the map did not survive serialisation")
-    for key, value in entries.items():
-        print(f"one entry: {key!r} -> {value!r}")
 
 
 main()

@@ -142,6 +142,23 @@ def test_program_in_the_guide_opens_the_tunnels(host: Namespace, scratch: Path) 
     assert_is_clean(host)
 
 
+def test_program_in_the_guide_adds_an_allocated_address(host: Namespace, scratch: Path) -> None:
+    [program] = python_blocks(section(page("guides/layers.md"), "Allocate the host's address"))
+    check = """
+        import subprocess
+        async with Mesh(config, tap) as mesh:
+            task = asyncio.create_task(add_allocated_address(mesh, tap))
+            command = "ip", "-4", "route", "show", "dev", tap.name
+            while not (task.done() or (routes := subprocess.check_output(command, text=True))):
+                await asyncio.sleep(0.05)
+            task.cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await task
+        assert routes.startswith("10.32.0.0/12 "), routes
+    """
+    run_async(host, scratch, f"{program}\n{textwrap.dedent(check)}")
+
+
 def test_refused_calls_leave_the_mesh_and_its_fast_path_intact(
     host: Namespace, scratch: Path
 ) -> None:
