@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from meshnet import sync as sync
     from meshnet.aio.channel import Channel as Channel
     from meshnet.aio.config import MeshConfig as MeshConfig
+    from meshnet.aio.expiring_map import ExpiringMap as ExpiringMap
     from meshnet.aio.members.commands import generate_recovery_key as generate_recovery_key
     from meshnet.aio.mesh import Mesh as Mesh
     from meshnet.aio.process.helper import HelperProcess as HelperProcess
@@ -40,6 +41,7 @@ _MODULE_BY_NAME = {
     "Channel": "meshnet.aio.channel",
     "Codec": "meshnet.aio.shared_map",
     "Endpoint": "meshnet.ids",
+    "ExpiringMap": "meshnet.aio.expiring_map",
     "FileState": "meshnet.store.state",
     "HelperProcess": "meshnet.aio.process.helper",
     "JSON": "meshnet.aio.shared_map",
@@ -69,6 +71,7 @@ __all__ = [
     "Channel",
     "Codec",
     "Endpoint",
+    "ExpiringMap",
     "FileState",
     "HelperProcess",
     "Map",

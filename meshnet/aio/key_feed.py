@@ -36,14 +36,17 @@ class KeyFeed(AsyncIterator[KeyChange]):
         self._has_ended = False
         self._arrived = asyncio.Event()
         entries = (item for item in opened.value.items() if item[0].startswith(prefix))
-        self._add(KeyChange(key, None, value) for key, value in entries)
+        self._queue(KeyChange(key, None, value) for key, value in entries)
         self._max_bytes = MIN_COMBINED_BYTES + 2 * self._size_bytes
 
     def receive(self, event: ChannelEvent) -> None:
         """Handle an event of the map's channel."""
-        if isinstance(event, ChannelChanged):
-            self._add(each for each in event.changes if each.key.startswith(self._prefix))
         self._is_reverting |= isinstance(event, UpdatesLost)
+        self.add(event.changes if isinstance(event, ChannelChanged) else ())
+
+    def add(self, changes: Iterable[KeyChange]) -> None:
+        """Queue those changes that concern this feed's keys."""
+        self._queue(each for each in changes if each.key.startswith(self._prefix))
         if self._is_reverting and not self._opened.is_undoing:
             self._is_reverting = False
             self._combine(ticket=0)
@@ -68,7 +71,7 @@ class KeyFeed(AsyncIterator[KeyChange]):
         self._size_bytes -= _measure(change)
         return change
 
-    def _add(self, changes: Iterable[KeyChange], ticket: int | None = None) -> None:
+    def _queue(self, changes: Iterable[KeyChange], ticket: int | None = None) -> None:
         ticket = self._opened.ticket if ticket is None else ticket
         for change in changes:
             self._unread.append((ticket, change))
@@ -81,7 +84,7 @@ class KeyFeed(AsyncIterator[KeyChange]):
             first = net.pop(change.key, None)
             net[change.key] = KeyChange(change.key, first.before, change.after) if first else change
         self._unread, self._size_bytes = deque(), 0
-        self._add((each for each in net.values() if each.before != each.after), ticket)
+        self._queue((each for each in net.values() if each.before != each.after), ticket)
         self._max_bytes = MIN_COMBINED_BYTES + 2 * self._size_bytes
 
 

@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from meshnet.aio import clock
+from meshnet.aio import clock, delivery
 from meshnet.aio.messaging import MessageRouter
 from meshnet.aio.persistence import flush
 from meshnet.aio.pings import PendingPings
@@ -37,11 +37,12 @@ if TYPE_CHECKING:
     from meshnet.aio.config import MeshConfig
     from meshnet.aio.driver.driver import Driver
     from meshnet.aio.event_streams import EventStreams
+    from meshnet.aio.expiry import Expiry
     from meshnet.aio.members.service import Members
     from meshnet.aio.net.udp import UdpSocket
     from meshnet.aio.persistence.state import PersistedState
     from meshnet.aio.plaintext import PlaintextMonitor
-    from meshnet.aio.rpc import Answer
+    from meshnet.aio.rpc import Answer, Handler
     from meshnet.aio.troubles import Troubles
     from meshnet.aio.workers.pool import WorkerPool
     from meshnet.core.engine.engine import Engine
@@ -74,12 +75,16 @@ class Runtime:
         self._loop = asyncio.get_running_loop()
         self.is_running = True
         self.channels: dict[ChannelId, Channel[Any]] = {}
-        handlers = {flush.TOPIC: flush.WriterFlusher(engine, self.drain).serve}
+        self.expiries: dict[str, Expiry] = {}
+        handlers: dict[str, Handler] = {
+            flush.TOPIC: flush.WriterFlusher(engine, self.drain).serve,
+            delivery.TOPIC: partial(delivery.serve, engine),
+        }
         self.router = MessageRouter(engine.messaging, self.drain, self._is_gone, handlers)
         self.pings = PendingPings()
-        self.waits = StateWaits(self._get_engine, self.drain, sync_timeout_s)
+        self.waits = StateWaits(self.get_engine, self.drain, sync_timeout_s)
         self.replication = Replication(
-            self._get_engine, self.drain, self.channels.values(), self._ask_persist, sync_timeout_s
+            self.get_engine, self.drain, self.channels.values(), self._ask_persist, sync_timeout_s
         )
         # The start adds these once the engine has loaded its state and its roster.
         self.driver: Driver | None = None
@@ -94,7 +99,8 @@ class Runtime:
         self.events: EventStreams | None = None
         self.stopping: asyncio.Future[None] | None = None
 
-    def _get_engine(self) -> Engine:
+    def get_engine(self) -> Engine:
+        """Return the engine, or raise LocalProtocolError once the run has stopped."""
         if not self.is_running:
             raise LocalProtocolError(NOT_STARTED)
         return self.engine
@@ -115,7 +121,7 @@ class Runtime:
         """Return the removal hooks, created on first use. Raises LocalProtocolError if stopped."""
         if self.removal_hooks is None:
             self.removal_hooks = RemovalHooks(
-                self._get_engine(), self.drain, self.replication, self._let_go
+                self.get_engine(), self.drain, self.replication, self._let_go
             )
         return self.removal_hooks
 
@@ -227,6 +233,8 @@ class Runtime:
         """Complete the work that needs open links, and stop forwarding outside this process."""
         if self.catching_up is not None:
             self.catching_up.cancel()
+        for expiry in self.expiries.values():
+            expiry.close()
         if self.reaper is not None:
             self.reaper.stop()
             self.reaper = None

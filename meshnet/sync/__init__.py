@@ -4,8 +4,8 @@
 its asynchronous counterpart on an event loop in a background thread, and raises its exceptions.
 """
 
-from meshnet.sync.mesh import Channel, Map, Mesh, Subscription
+from meshnet.sync.mesh import Channel, ExpiringMap, Map, Mesh, Subscription
 from meshnet.sync.overlay import Overlay, join
 from meshnet.sync.portal import Portal
 
-__all__ = ["Channel", "Map", "Mesh", "Overlay", "Portal", "Subscription", "join"]
+__all__ = ["Channel", "ExpiringMap", "Map", "Mesh", "Overlay", "Portal", "Subscription", "join"]

@@ -22,6 +22,7 @@ from typing import Any, Concatenate, Protocol, cast, overload
 
 from meshnet.aio.channel import Channel as AsyncChannel
 from meshnet.aio.config import MeshConfig
+from meshnet.aio.expiring_map import ExpiringMap as AsyncExpiringMap
 from meshnet.aio.mesh import Mesh as AsyncMesh
 from meshnet.aio.replication import is_successful_exit
 from meshnet.aio.rpc import Question
@@ -108,6 +109,10 @@ class Mesh(Portal[AsyncMesh]):
         """Wait until other peers store this peer's earlier updates. Raises TimeoutError."""
         self.call(lambda mesh: mesh.wait_replicated(peers, durable=durable, timeout_s=timeout_s))
 
+    def wait_delivered(self, /, *, timeout_s: float = 10.0, **tags: str) -> None:
+        """Wait until peers can read this one's updates; see `meshnet.Mesh.wait_delivered`."""
+        self.call(lambda mesh: mesh.wait_delivered(timeout_s=timeout_s, **tags))
+
     def set_tags(self, /, **tags: str) -> None:
         """Replace the tags by which others find this peer; see `meshnet.Mesh.set_tags`."""
         self.call(lambda mesh: mesh.set_tags(**tags))
@@ -153,6 +158,39 @@ class Mesh(Portal[AsyncMesh]):
             lambda mesh: mesh.map(name, codec, timeout_s=timeout_s, allow_offline=allow_offline)
         )
         return Map(self, opened)
+
+    @overload
+    def expiring_map(
+        self, name: str, *, ttl_s: float, timeout_s: float = 10.0, allow_offline: bool = False
+    ) -> ExpiringMap[bytes]: ...
+
+    @overload
+    def expiring_map[T](
+        self,
+        name: str,
+        codec: Codec[T],
+        *,
+        ttl_s: float,
+        timeout_s: float = 10.0,
+        allow_offline: bool = False,
+    ) -> ExpiringMap[T]: ...
+
+    def expiring_map(
+        self,
+        name: str,
+        codec: Codec[Any] = BYTES,
+        *,
+        ttl_s: float,
+        timeout_s: float = 10.0,
+        allow_offline: bool = False,
+    ) -> ExpiringMap[Any]:
+        """Open a shared dictionary whose keys expire; see `meshnet.Mesh.expiring_map`."""
+        opened: AsyncExpiringMap[Any] = self.call(
+            lambda mesh: mesh.expiring_map(
+                name, codec, ttl_s=ttl_s, timeout_s=timeout_s, allow_offline=allow_offline
+            )
+        )
+        return ExpiringMap(self, opened)
 
     def channel[LatticeT: Lattice[Any]](self, name: str, kind: type[LatticeT]) -> Channel[LatticeT]:
         """Open a replicated CRDT; see `meshnet.Mesh.channel`."""
@@ -299,6 +337,17 @@ class Map[T](Mapping[str, T]):
     def watch(self, prefix: str = "") -> Subscription[MapChange[T]]:
         """Yield the current entries, and then each later change; see `meshnet.Map.watch`."""
         return Subscription(self._mesh, self._mesh.call(lambda _: self._shared.watch(prefix)))
+
+
+class ExpiringMap[T](Map[T]):
+    """A thread-safe `Map` whose keys expire, which `Mesh.expiring_map` returns."""
+
+    _shared: AsyncExpiringMap[T]
+
+    def touch(self, key: str) -> bool:
+        """Restart the lifetime of ``key``; see `meshnet.ExpiringMap.touch`."""
+        is_present: bool = self._mesh.call(lambda _: self._shared.touch(key))
+        return is_present
 
 
 class _Source[T](Protocol):

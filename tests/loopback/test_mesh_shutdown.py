@@ -9,12 +9,13 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from meshnet import Mesh, MeshConfig
+from meshnet import FileState, Mesh, MeshConfig
 from meshnet.aio.driver import driver
 from meshnet.crdt import LwwMap
 from meshnet.errors import LocalProtocolError, TapError
 from meshnet.testing import MemoryPort, MemoryState
 from support.local_mesh import local_mesh
+from support.polling import until
 from support.prerequisites import IS_LINUX
 
 PSK = bytes(32)
@@ -193,3 +194,40 @@ def test_dial_aborted_as_it_connects_leaves_no_half_open_link(
     with caplog.at_level(logging.ERROR):
         run(test())
     assert not caplog.records
+
+
+@pytest.mark.parametrize("kind", ["stateless", "left", "stateful"])
+def test_a_peer_without_a_state_leaves_when_it_stops(kind, tmp_path):
+    calls = []
+
+    async def hook():
+        calls.append(kind)
+
+    async def test(state):
+        async with asyncio.timeout(60), Mesh(MeshConfig(listen="127.0.0.1:0")) as replica:
+            shared = await replica.map("shared")
+            config = MeshConfig(listen="127.0.0.1:0", peers=[replica.address])
+            async with Mesh(config, state=state if kind == "stateful" else None) as job:
+                await (await job.map("shared", timeout_s=30)).put("key", b"")
+                name = job.name
+                job.before_leaving(hook)
+                if kind == "left":
+                    job.leave()
+            await until(lambda: not replica.peers() and "key" in shared)
+            await until(lambda: (name in replica.nicknames()) == (kind == "stateful"))
+
+    with FileState(tmp_path) as state:
+        asyncio.run(test(state))
+    assert len(calls) == (kind != "stateful")
+
+
+def test_a_mesh_starts_again_on_another_event_loop():
+    mesh = Mesh(MeshConfig(listen="127.0.0.1:0"))
+
+    async def run_once():
+        async with mesh, Mesh(MeshConfig(listen="127.0.0.1:0", peers=[mesh.address])) as other:
+            await mesh.wait_connected(timeout_s=30)
+            return mesh.connected_peers() == [other.name]
+
+    assert asyncio.run(run_once())
+    assert asyncio.run(run_once())
