@@ -3,7 +3,9 @@
 import asyncio
 import contextlib
 import math
+import shutil
 import time
+from pathlib import Path
 
 import pytest
 
@@ -16,6 +18,8 @@ from support.polling import until
 
 # Longer than any test. `pass_time` stands in for the wait.
 TTL_S = 3600.0
+STORED, STORED_AT = Path(__file__).parent / "state_with_expiry", 1799517843
+"""What 07f07678 wrote at that Unix time, with TTLs of an hour and of a day."""
 
 
 @pytest.fixture(autouse=True)
@@ -197,6 +201,22 @@ def test_a_restart_revives_no_expired_key(pass_time, tmp_path):
                 await settle(a, b)
                 pass_time(0.6 * TTL_S)
                 await until(lambda: count_entries(running) == 0)
+
+    asyncio.run(test())
+
+
+@pytest.mark.parametrize(
+    ("age_s", "expected"), [(60, {"short": "ann", "long": "bob"}), (7200, {"long": "bob"})]
+)
+def test_stored_keys_keep_their_lifetimes(age_s, expected, tmp_path, monkeypatch):
+    directory = shutil.copytree(STORED, tmp_path / "state")
+    (directory / "identity").chmod(0o600)  # git does not preserve the original mode.
+    monkeypatch.setattr(expiry.time, "time", lambda: STORED_AT + age_s)
+
+    async def test():
+        with FileState(directory) as state:
+            async with replica(state=state) as (_, sessions):
+                assert sessions.snapshot() == expected
 
     asyncio.run(test())
 
