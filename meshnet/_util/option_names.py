@@ -41,7 +41,7 @@ _LIBRARY_TERMS = {
 }
 
 names_options = False
-"""The `meshnet` command sets this. A process started as ``python -m meshnet...`` need not."""
+"""The node and the `meshnet` command set this. Their ``python -m meshnet...`` children need not."""
 
 
 def adapt_options(text: str) -> str:

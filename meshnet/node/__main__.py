@@ -10,6 +10,7 @@ import threading
 from pathlib import Path
 
 from meshnet._platform.commands import exit_unless_linux
+from meshnet._util import option_names
 from meshnet._util.startup import suspend_garbage_collection
 
 exit_unless_linux()  # The imports below would fail.
@@ -33,6 +34,7 @@ _log = logging.getLogger("meshnet")
 
 
 def main() -> None:
+    option_names.names_options = True
     environment = dict(os.environ)
     os.environ.pop(TOKEN.variable, None)  # No child process may inherit it.
     try:

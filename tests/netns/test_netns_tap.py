@@ -100,6 +100,6 @@ def test_device_is_configured_exclusive_and_removed_at_close(opener: str) -> Non
     assert {"UP", "BROADCAST", "MULTICAST"} <= set(link["flags"])
     assert link["linkinfo"]["info_data"]["multi_queue"]
     assert offload_errors == ["", ""]
-    assert "--tap" in name_in_use
+    assert "Tap(name)" in name_in_use
     assert "tap1" in invalid_mtu
     assert after_close == []
