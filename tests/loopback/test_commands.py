@@ -25,7 +25,7 @@ from meshnet.node.api import handlers
 from meshnet.report import PeerReport
 from support.cli import run_cli, run_meshnet
 from support.docs_examples import first_words, list_examples_with_output
-from support.local_mesh import local_mesh
+from support.local_mesh import local_mesh, stop_without_leaving
 from support.node_process import environment
 from support.polling import until
 from support.served import served_mesh
@@ -88,7 +88,7 @@ def test_rmpeer_removes_only_unreachable_peers(tmp_path: Path) -> None:
             done = await run_meshnet(api, "rmpeer", refused)
             assert (done.returncode, done.stdout) == (1, "")
             assert "host-3 is still reachable" in done.stderr
-        await third.__aexit__(None, None, None)
+        await stop_without_leaving(third)
         while not all(row["gone"] for row in first.report()["peers"] if row["name"] == name):
             await asyncio.sleep(0.01)
         shown = (await run_meshnet(api, "peers")).stdout
@@ -133,7 +133,7 @@ async def stop_with_stale_link(
     own_state = second._running_engine.local_state
     publish = own_state._publish
     patch.setattr(own_state, "_publish", lambda: None)
-    await third.stop()
+    await stop_without_leaving(third)
     await until(lambda: (row := get_row(name)) and row["gone"] and not second.is_alive(name))
     assert first.is_alive(name)
     return lambda: (publish(), second._drain())
@@ -164,6 +164,7 @@ def test_rmpeer_removes_no_peer_while_a_link_to_one_is_announced(
         async with local_mesh(first, psk=first.config.psk, discovery=False) as fourth:
             removable = fourth.name
             await until(lambda: first.find_peers(str(removable)))
+            await stop_without_leaving(fourth)
         await until(lambda: not any(mesh.is_alive(removable) for mesh in meshes))
         await stop_with_stale_link(monkeypatch, meshes)
         with pytest.raises(ApiError) as refused:

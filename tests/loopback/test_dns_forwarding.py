@@ -186,7 +186,7 @@ def test_pipelined_tcp_queries_are_answered_after_a_half_close():
     asyncio.run(test())
 
 
-def test_shutdown_leaves_no_cancelled_connection_task_for_asyncio_to_log():
+def test_cancelling_a_connections_task_closes_it_and_logs_nothing(caplog):
     async def test():
         async with server() as dns_server:
             reader, writer = await asyncio.open_connection(*dns_server.address)
@@ -195,10 +195,10 @@ def test_shutdown_leaves_no_cancelled_connection_task_for_asyncio_to_log():
             tasks = {task.get_coro().__name__: task for task in asyncio.all_tasks()}
             tasks["_serve_connection"].cancel()
             assert await reader.read() == b""
-            assert not tasks["_serve_connection"].cancelled()
             writer.close()
 
     asyncio.run(test())
+    assert not caplog.records
 
 
 def test_idle_tcp_connections_are_evicted_and_time_out(monkeypatch):

@@ -316,7 +316,7 @@ def test_request_sent_byte_by_byte_is_served() -> None:
     run(test)
 
 
-def test_evicting_and_stopping_leave_no_cancelled_task_for_asyncio_to_log(monkeypatch, caplog):
+def test_evicting_and_stopping_end_the_connections_tasks_and_log_nothing(monkeypatch, caplog):
     monkeypatch.setattr(http, "MAX_CONNECTIONS", 1)
 
     def list_connection_tasks():
@@ -332,7 +332,7 @@ def test_evicting_and_stopping_leave_no_cancelled_task_for_asyncio_to_log(monkey
             tasks |= list_connection_tasks()
         first.close()
         second.close()
-        assert [task.exception() for task in tasks] == [None, None]
+        assert [task.done() for task in tasks] == [True, True]
 
     run(test)
     assert not caplog.records

@@ -31,7 +31,7 @@ from meshnet.settings.core import ADDRESS
 from meshnet.testing import MemoryState
 from meshnet.wire.tokens import Token, format_token
 from support.cli import run_cli
-from support.local_mesh import local_mesh
+from support.local_mesh import local_mesh, stop_without_leaving
 from support.local_node import run_local_node
 from support.node_process import environment, get, node_command
 from support.polling import block_until, until
@@ -221,7 +221,7 @@ async def test_evict_lists_the_kept_hosts_and_reports_a_missing_confirmation(
         await site.run("a", "evict", "--invitation=x", "--keep-invitation", status=2)
         result = await site.run("a", "evict", "b", "--keep-invitation", "--json")
         assert (result["invitations"], result["kept"]) == ([], [])
-        await site.meshes["e"].stop()
+        await stop_without_leaving(site.meshes["e"])
         await until(lambda: e not in a.connected_peers())
         done = await site.run("a", "evict", "c", status=3)
         assert re.findall(r"^  (\w) ", done.stdout, re.M) == ["d", "e"]

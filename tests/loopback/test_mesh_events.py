@@ -60,7 +60,7 @@ def test_peer_removal_is_reported_once() -> None:
     async def test() -> None:
         async with local_mesh(nickname="a") as a:
             events = a.events(PeerRemoved, PeerGone)
-            async with local_mesh(a, nickname="b") as b:
+            async with local_mesh(a, nickname="b", state=MemoryState()) as b:
                 name = b.name
                 await b.channel("names", LwwMap).update(LwwMap.put, "www", b"10.32.0.5")
                 await a.wait_connected()

@@ -38,7 +38,7 @@ from meshnet.wire.fast_path import compute_heartbeat_mac
 from meshnet.wire.messages import MessageType
 from support.broadcasts import get_broadcaster
 from support.inner_frames import TO, super_frame
-from support.local_mesh import local_mesh
+from support.local_mesh import local_mesh, stop_without_leaving
 from support.multicast import GROUPS, build_data
 from support.node_process import LOCAL, get, node
 from support.polling import until
@@ -400,6 +400,7 @@ async def remove_unreachable_peer() -> BeforeAfter:
         async with local_mesh(mesh.address, psk=PSK) as other:
             await asyncio.gather(mesh.wait_connected(), other.wait_connected())
             gone = other.name
+            await stop_without_leaving(other)
         await until(lambda: any(peer["gone"] for peer in mesh.report()["peers"]))
         assert mesh.remove_peer(gone) > 0
         return before, await scrape_samples(mesh)

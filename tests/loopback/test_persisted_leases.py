@@ -21,7 +21,7 @@ LOCAL = "127.0.0.1:0"
 async def run_incarnation(state: MemoryState) -> float:
     """Run a mesh while another peer joins and stops; return how long that peer has been gone."""
     async with asyncio.timeout(30), local_mesh(state=state, psk=PSK) as mesh:
-        async with local_mesh(mesh.address, psk=PSK) as other:
+        async with local_mesh(mesh.address, psk=PSK, state=MemoryState()) as other:
             await asyncio.gather(mesh.wait_connected(), other.wait_connected())
         return await gone_s(mesh)
 

@@ -16,3 +16,9 @@ def local_mesh(
     mesh = Mesh(MeshConfig(listen="127.0.0.1:0", peers=addresses, **settings), port, state)
     mesh.capabilities = capabilities
     return mesh
+
+
+async def stop_without_leaving(mesh: Mesh) -> None:
+    """Stop a mesh that stands in for a host, so that the others list it as unreachable."""
+    mesh._leaves_at_stop = lambda _: False
+    await mesh.stop()
