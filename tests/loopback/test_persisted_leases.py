@@ -53,7 +53,7 @@ def test_age_of_a_short_lease_is_persisted_before_it_expires() -> None:
     async def test() -> None:
         state = MemoryState()
         async with asyncio.timeout(60), local_mesh(state=state, peer_lease_s=60) as mesh:
-            async with local_mesh(mesh.address) as other:
+            async with local_mesh(mesh.address, state=MemoryState()) as other:
                 await asyncio.gather(mesh.wait_connected(), other.wait_connected())
             await poll_until(lambda: state.absent_s)
 

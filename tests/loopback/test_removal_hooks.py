@@ -48,7 +48,7 @@ async def mesh_with_departed_peer() -> AsyncIterator[tuple[Mesh, Mesh, PeerName]
             local_mesh(state=state, discovery=False) as a,
             local_mesh(a, discovery=False) as b,
         ):
-            async with local_mesh(a, discovery=False) as c:
+            async with local_mesh(a, discovery=False, state=MemoryState()) as c:
                 gone = c.name
                 await c.channel("names", LwwMap).update(LwwMap.put, "c", b"here")
                 await until(lambda: "c" in a.channel("names", LwwMap).value)
@@ -164,7 +164,7 @@ async def test_hooks_also_run_when_a_lease_expires() -> None:
 async def test_expiries_run_in_batches_and_skip_a_renewed_lease(monkeypatch) -> None:
     monkeypatch.setattr(removal_hooks, "MAX_CONCURRENT_EXPIRIES", 1)
     async with mesh_with_departed_peer() as (a, _, gone):
-        async with local_mesh(a, discovery=False) as d:
+        async with local_mesh(a, discovery=False, state=MemoryState()) as d:
             other = d.name
             await until(lambda: str(other) in get_known_peers(a))
         membership, later = a._running_engine.membership, clock.now() + 2 * DEFAULT_PEER_LEASE_S
