@@ -17,14 +17,13 @@ import time
 from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
-from itertools import count, islice
+from itertools import batched, count, islice
 from typing import NamedTuple
 from weakref import WeakSet
 
 from meshnet.aio import clock
 from meshnet.aio.channel import Channel
 from meshnet.aio.key_feed import KeyFeed
-from meshnet.aio.tasks import iter_cooperatively
 from meshnet.core.engine.engine import Engine
 from meshnet.core.timers import Timers
 from meshnet.crdt.base import KeyChange
@@ -125,8 +124,10 @@ class Expiry:
     async def _follow(self) -> None:
         """Observe each key when it changes."""
         changes = self.channel._open_feed("")
-        async for key in iter_cooperatively(list(self.channel.value)):
-            self._observe(key[1:])
+        for keys in batched(list(self.channel.value), _KEYS_PER_STEP, strict=False):
+            for key in keys:
+                self._observe(key[1:])
+            await asyncio.sleep(0)
         self.is_loaded.set()
         steps = count()
         async for change in changes:
