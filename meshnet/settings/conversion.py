@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
+lazy import difflib
 
 from meshnet.errors import ConfigError
 from meshnet.settings.parsing import split_values
@@ -57,8 +58,6 @@ def normalise_key(key: str) -> str:
 
 def suggest(name: str, known: Sequence[str], prefix: str = "--") -> str:
     """Return a "did you mean" suffix with the setting name closest to ``name``, or else ""."""
-    import difflib
-
     # Strip the common prefix, which would make all names look similar.
     bare = {option.removeprefix(prefix): option for option in known}
     close = difflib.get_close_matches(name.removeprefix(prefix), bare, n=1, cutoff=0.75)

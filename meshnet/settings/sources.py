@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 from meshnet.errors import ConfigError, reason_of
 from meshnet.settings.command_line import UsageError, parse_command_line, parse_early_options
@@ -23,9 +23,7 @@ from meshnet.settings.conversion import (
 from meshnet.settings.core import CONFIG, CORE, FEATURE, PASSWORD, SECRETS, TOKENS
 from meshnet.settings.setting import Setting, Settings
 from meshnet.values import Value
-
-if TYPE_CHECKING:
-    from meshnet.settings.toml_file import SettingsFile
+lazy from meshnet.settings.toml_file import SettingsFile
 
 _PREFIX = "MESHNET_"
 # Kubernetes injects these Docker-link-style variables into every container of a namespace that has
@@ -209,6 +207,4 @@ def _read_environment(
 
 
 def _read_file(path: Path) -> SettingsFile:
-    from meshnet.settings.toml_file import SettingsFile
-
     return SettingsFile(path)

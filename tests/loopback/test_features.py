@@ -247,7 +247,6 @@ def test_hung_feature_thread_does_not_block_shutdown(tmp_path: Path) -> None:
 
 
 ORDINARY = """
-from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 from contextlib import asynccontextmanager

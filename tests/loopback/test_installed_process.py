@@ -1,7 +1,5 @@
 """The installed node on a host without systemd: a detached process with a PID file."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import threading

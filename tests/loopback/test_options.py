@@ -1,7 +1,5 @@
 """Node options from the command line, the environment and the configuration file."""
 
-from __future__ import annotations
-
 import base64
 from pathlib import Path
 

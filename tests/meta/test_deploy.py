@@ -1,7 +1,5 @@
 """Static checks of the systemd unit, the Containerfile and the README in deploy/."""
 
-from __future__ import annotations
-
 import configparser
 import json
 import os

@@ -1,7 +1,5 @@
 """A host with private copies of the directories that `meshnet install` writes to."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

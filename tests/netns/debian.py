@@ -1,7 +1,5 @@
 """A lab host that boots a bare Debian with systemd, on which a test can install packages."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

@@ -7,8 +7,6 @@ A policy admits only `api` on host 1 to `db`. The service `to-db` leads to `db`,
 is published, to `web`.
 """
 
-from __future__ import annotations
-
 import concurrent.futures
 import contextlib
 import os

@@ -5,8 +5,6 @@
 `FullDeployment` adds the Docker container `job`, the route to the LAN, and the name `printer`.
 """
 
-from __future__ import annotations
-
 from meshnet import generate_recovery_key
 from netns.bare_host import COMMAND
 from netns.deployment import Deployment

@@ -1,7 +1,5 @@
 """A real systemd on a lab host, which runs the installed unit with all its sandboxing."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from functools import partial

@@ -4,8 +4,6 @@ Each host has its own network, configuration, state and programs. The hosts have
 installer starts the node directly. test_netns_service.py covers hosts with systemd.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import sys

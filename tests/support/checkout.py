@@ -1,7 +1,5 @@
 """A git repository with a copy of the work tree, from which tools/dist.sh builds releases."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

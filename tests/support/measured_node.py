@@ -1,7 +1,5 @@
 """A node process linked to many in-process peers, for measuring the node's resource usage."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

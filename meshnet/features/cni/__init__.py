@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from meshnet.feature import Feature, LazyList
+lazy from meshnet.containers.plugin_launcher import remove_if_uninstalled
 
 BIN_DIR, CONF_DIR = Path("/opt/cni/bin"), Path("/etc/cni/net.d")
 PROGRAM = "meshnet-cni"
@@ -60,8 +61,6 @@ def uses_plugin(configuration: Path) -> bool:
 
 
 def _around_reset() -> AbstractContextManager[object]:
-    from meshnet.containers.plugin_launcher import remove_if_uninstalled
-
     return remove_if_uninstalled(BIN_DIR / PROGRAM, *find_conflists(CONF_DIR))
 
 

@@ -30,6 +30,9 @@ from meshnet.features.cni.protocol import CniError, Invocation
 from meshnet.linux.attachments import find_attachments
 from meshnet.linux.links import list_links
 from meshnet.linux.netns import NetworkNamespace
+lazy from meshnet.containers.container_dns import set_dns_server
+lazy from meshnet.containers.targets import Target
+lazy from meshnet.linux.shaping import limit_rate
 
 _PROGRAM = "meshnet-cni"
 # containerd calls STATUS every 5 s, without a timeout of its own.
@@ -116,8 +119,6 @@ def _add(call: Invocation, key: InterfaceKey, client: Client) -> object:
 
 def _limit_bandwidth(key: InterfaceKey, namespace: Path, options: NetworkOptions) -> None:
     """Shape each direction at the veth end that transmits it. Raises OSError."""
-    from meshnet.linux.shaping import limit_rate
-
     if options.ingress_limit:
         limit_rate(get_link(key.port), *options.ingress_limit)
     if options.egress_limit:
@@ -141,9 +142,6 @@ def _retry_during_restart(attach: Callable[[], AttachResult], client: Client) ->
 
 
 def _set_dns_server(pid: str, server: str, domain: str) -> None:
-    from meshnet.containers.container_dns import set_dns_server
-    from meshnet.containers.targets import Target
-
     with contextlib.suppress(ConfigError):  # The file is shared with the host, or read-only.
         set_dns_server(Target.process(pid), server, domain)
 

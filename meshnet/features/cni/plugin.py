@@ -17,6 +17,7 @@ from meshnet.features.cni.protocol import (
     parse_call,
     parse_config,
 )
+lazy from meshnet.features.cni.handlers import dispatch
 
 _USAGE = "meshnet-cni is run by container runtimes: see `meshnet cni install`"
 
@@ -28,9 +29,7 @@ def main() -> None:
 
 
 def _dispatch(call: Invocation) -> object:
-    # podman calls VERSION for each of its commands, so that path must start quickly.
-    from meshnet.features.cni.handlers import dispatch
-
+    """Defer the handlers' import, because podman calls VERSION for each of its commands."""
     return dispatch(call)
 
 

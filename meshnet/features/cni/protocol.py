@@ -7,13 +7,12 @@ import json
 import re
 from collections.abc import Mapping, Sequence
 from ipaddress import ip_interface
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from meshnet.containers.address_spec import get_default_routes
 from meshnet.values import Value
-
-if TYPE_CHECKING:
-    from meshnet.containers.plugin_common import AttachResult
+lazy from meshnet.containers.labels import POD_NAME, POD_NAMESPACE, POD_UID, select_labels
+lazy from meshnet.containers.plugin_common import AttachResult
 
 VERSIONS = ("0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0")
 # Section 5, "Error". Codes from 100 are plugin-specific.
@@ -214,8 +213,6 @@ def get_other_addresses(call: Invocation) -> list[str]:
 
 def get_labels(call: Invocation, label_keys: Sequence[str] = ()) -> dict[str, str]:
     """Return the pod's labels and those in ``args``, ignoring invalid ones (CONVENTIONS.md)."""
-    from meshnet.containers.labels import POD_NAME, POD_NAMESPACE, POD_UID, select_labels
-
     requested, labels = [], {}
     with contextlib.suppress(CniError):
         requested = get_field(get_conventional_args(call), "labels", list)

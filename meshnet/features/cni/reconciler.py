@@ -17,6 +17,7 @@ from meshnet.features.cni import (
     read_configuration,
     uses_plugin,
 )
+lazy from meshnet.features.cni import standalone
 
 # Debounce: another installer may write a file in place, which is invalid until it has finished.
 QUIET_PERIOD_S = 0.2
@@ -76,8 +77,6 @@ class PluginReconciler:
 
     def _install_files(self, *, verify: bool) -> bool:
         def install() -> bool:
-            from meshnet.features.cni import standalone
-
             return standalone.install(self._bin_dir, self._conf_dir, api=self._api, verify=verify)
 
         try:

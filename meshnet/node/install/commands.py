@@ -15,6 +15,14 @@ from meshnet.cli.render import Listing, add_row, show
 from meshnet.errors import ConfigError
 from meshnet.node.command import NodeOptionsHelp
 from meshnet.node.install.paths import IS_PACKAGED, PROGRAM
+lazy from meshnet.node.install.check_config import check_config as run_config_checks
+lazy from meshnet.node.install.check_host import check_host as run_host_checks
+lazy from meshnet.node.install.check_host import print_report
+lazy from meshnet.node.install.installer import install as run_install
+lazy from meshnet.node.install.installer import read_join_command
+lazy from meshnet.node.install.lock import hold_install_lock
+lazy from meshnet.node.install.origin import find_original_invocation
+lazy from meshnet.node.install.uninstaller import uninstall as run_uninstall
 
 _NODE_OPTIONS = f"{__name__}.options"
 _COMMON_OPTIONS = {"Common node": "nickname address advertise password-file token-file docker"}
@@ -83,14 +91,11 @@ def install(arguments: tuple[str, ...], as_json: bool, **flags: bool) -> None:
       docs/reference/commands.md#installation-rules
       docs/reference/options.md
     """
-    from meshnet.node.install.installer import install as run
-    from meshnet.node.install.lock import hold_install_lock
-
     progress: list[str] = []
     echo = progress.append if as_json else click.echo
     try:
         with hold_install_lock():
-            installed = run(arguments, _get_invocation(), echo, **flags)
+            installed = run_install(arguments, _get_invocation(), echo, **flags)
     except BaseException:
         if flags["lock"] and progress:  # It may have the only copy of the recovery key.
             click.echo("\n".join(progress), err=True)
@@ -115,8 +120,6 @@ def join_command(as_json: bool) -> None:
     Manual:
       docs/guides/getting-started.md#add-a-host
     """
-    from meshnet.node.install.installer import read_join_command
-
     line = read_join_command(_get_invocation())
     click.echo(json.dumps({"next_host": line}, indent=2) if as_json else line)
 
@@ -165,8 +168,6 @@ def uninstall(keep_state: bool, purge: bool, yes: bool, as_json: bool) -> None:
     """
     if keep_state and purge:
         raise click.UsageError("--keep-state and --purge are mutually exclusive")
-    from meshnet.node.install.lock import hold_install_lock
-    from meshnet.node.install.uninstaller import uninstall as run
 
     def confirm() -> None:
         if yes:
@@ -181,7 +182,7 @@ def uninstall(keep_state: bool, purge: bool, yes: bool, as_json: bool) -> None:
 
     echo = _discard if as_json else click.echo
     with hold_install_lock():
-        result = run(keep_state=keep_state, purge=purge, echo=echo, confirm=confirm)
+        result = run_uninstall(keep_state=keep_state, purge=purge, echo=echo, confirm=confirm)
     if as_json:
         click.echo(json.dumps(result, indent=2))
         return
@@ -224,9 +225,7 @@ def check_config(ctx: click.Context, file: Path | None, as_json: bool) -> None:
     Manual:
       docs/reference/options.md
     """
-    from meshnet.node.install.check_config import check_config as check
-
-    checked = check(file, ctx.meta[_NODE_OPTIONS], os.environ)
+    checked = run_config_checks(file, ctx.meta[_NODE_OPTIONS], os.environ)
     if as_json:
         click.echo(json.dumps(checked, indent=2))
         return
@@ -278,10 +277,7 @@ def check_host(as_json: bool) -> None:
       docs/reference/requirements.md#kernel-limits
       docs/reference/options.md#fast-path
     """
-    from meshnet.node.install.check_host import check_host as check
-    from meshnet.node.install.check_host import print_report
-
-    report = check()
+    report = run_host_checks()
     if as_json:
         click.echo(json.dumps(report, indent=2))
     else:
@@ -304,8 +300,6 @@ def _discard(_line: str) -> None:
 
 def _get_invocation() -> list[str]:
     """Return the command that invokes meshnet, for use in the join command."""
-    from meshnet.node.install.origin import find_original_invocation
-
     if IS_PACKAGED:
         return ["meshnet"]
     if Path(sys.prefix) == PROGRAM:  # A joining host has no installed copy yet.

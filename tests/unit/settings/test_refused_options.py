@@ -3,8 +3,6 @@
 netns/test_netns_refusals.py checks the process's behaviour once for each kind of error.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from meshnet.errors import ConfigError

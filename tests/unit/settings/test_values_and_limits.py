@@ -1,7 +1,5 @@
 """A value means the same in every source, and oversized input gets a short refusal."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The policy file: what it accepts, and the line that it reports for what it refuses."""
 
-from __future__ import annotations
-
 import codecs
 from ipaddress import ip_network
 

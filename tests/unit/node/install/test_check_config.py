@@ -1,7 +1,5 @@
 """`meshnet check-config` validates the settings and reports the source of each."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

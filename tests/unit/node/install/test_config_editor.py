@@ -1,7 +1,5 @@
 """The configuration editor changes the requested settings and preserves everything else."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """`meshnet install` does not slow other commands down, and validates before it changes anything."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import subprocess
@@ -16,7 +14,7 @@ import meshnet.__main__  # noqa: F401  # Registers all commands.
 from meshnet import generate_recovery_key
 from meshnet.cli.commands import cli
 from meshnet.errors import ConfigError
-from meshnet.node.install import installer, lock, membership, paths
+from meshnet.node.install import commands, installer, lock, membership, paths
 from meshnet.node.install.arguments import parse_node_options
 from meshnet.node.install.bundle import Bundle
 from meshnet.node.install.file_plan import PlannedFile
@@ -94,8 +92,8 @@ def test_uninstall_needs_an_answer_or_yes(monkeypatch, options, is_terminal, typ
         confirm()
         return {"removed": [], "left": [], "firewall_commands": {}}
 
-    monkeypatch.setattr("meshnet.node.install.uninstaller.uninstall", uninstall)
-    monkeypatch.setattr(lock, "hold_install_lock", contextlib.nullcontext)
+    monkeypatch.setattr(commands, "run_uninstall", uninstall)
+    monkeypatch.setattr(commands, "hold_install_lock", contextlib.nullcontext)
     result = CliRunner().invoke(cli, ["uninstall", *options], input=typed)
     assert result.exit_code == (0 if proceeds else 1)
     assert result.exception is None or isinstance(result.exception, ConfigError | SystemExit)
@@ -188,7 +186,7 @@ def test_json_output_loses_no_recovery_key_if_a_later_step_fails(monkeypatch, fa
         raise failure
 
     monkeypatch.setattr(membership, "Client", lambda _path: client)
-    monkeypatch.setattr(installer, "install", lock_and_fail)
-    monkeypatch.setattr(lock, "hold_install_lock", contextlib.nullcontext)
+    monkeypatch.setattr(commands, "run_install", lock_and_fail)
+    monkeypatch.setattr(commands, "hold_install_lock", contextlib.nullcontext)
     result = CliRunner().invoke(cli, ["install", "--lock", "--json"])
     assert (result.exit_code, result.stdout, key.secret in result.stderr) == (1, "", True)

@@ -1,7 +1,5 @@
 """The installer picks a free range, derives addresses from peer names, and plans the password."""
 
-from __future__ import annotations
-
 import ipaddress
 from pathlib import Path
 

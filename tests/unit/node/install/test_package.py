@@ -1,7 +1,5 @@
 """The Debian package takes over from a bundle, and a bundle knows where it was copied from."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 from pathlib import Path

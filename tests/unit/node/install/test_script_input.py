@@ -1,7 +1,5 @@
 """A script that a shell reads from stdin is not taken for a piped secret."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Starting and stopping the installed node, with and without systemd."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

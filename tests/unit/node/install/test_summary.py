@@ -1,7 +1,5 @@
 """The join command contains the settings that must match on all hosts."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

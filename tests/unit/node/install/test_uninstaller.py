@@ -1,7 +1,5 @@
 """`meshnet uninstall` removes or reports every file that may hold the mesh's secret."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest
