@@ -1,20 +1,19 @@
 """Tests that each example succeeds, and that it fails when its behaviour is broken.
 
-`three_peers.py`, `replicated_set.py`, `key_value_store.py` and `presence.py` run peers as processes
-over real links, and kill them with SIGKILL. The other examples run all peers in one process.
+`three_peers.py` runs its peers as processes, and kills one. The others run all peers in one.
 """
 
+import shutil
 import signal
 import subprocess
-from collections.abc import Iterator
-from contextlib import contextmanager
+import sys
 from pathlib import Path
 
 import pytest
 
-from support.examples import EXAMPLES, broken_copy, run_example, start_example
+from support.examples import EXAMPLES, broken_copy, run_example
 from support.matrix import deep_only
-from support.pages import page, python_blocks
+from support.pages import page, python_blocks, section
 
 # For each example: text in its last line of output, and a mutation that must make it fail.
 EXPECTATIONS = {
@@ -31,22 +30,6 @@ EXPECTATIONS = {
         "outlived its writer",
         "frame[:6] + frame[12:]",
         "frame[:6] + frame[12:-1]",
-    ),
-    "replicated_set.py": (
-        "c's items persist",
-        'others["c"].kill()',
-        '(others["c"].kill(), others["b"].kill())',
-    ),
-    "key_value_store.py": (
-        "recovered from disk",
-        ", state=state)",
-        ")",
-    ),
-    "presence.py": ("b resumed: after", "b.send_signal(signal.SIGCONT)", "pass"),
-    "task_claim.py": (
-        "after the partition healed",
-        "if await self.claim(task):",
-        "if task := left[0]:",
     ),
     "own_type.py": (
         "the laws hold, and b has learned: hello",
@@ -89,16 +72,7 @@ def test_example_succeeds_and_leaves_no_files(
 
 
 @pytest.mark.slow
-@deep_only(
-    cases=[
-        "key_value_store.py",
-        "presence.py",
-        "replicated_set.py",
-        "shared_names.py",
-        "task_claim.py",
-        "three_peers.py",
-    ]
-)
+@deep_only(cases=["shared_names.py", "three_peers.py"])
 @pytest.mark.parametrize("name", EXPECTATIONS)
 def test_broken_example_fails(name: str, tmp_path: Path) -> None:
     last, right, wrong = EXPECTATIONS[name]
@@ -126,80 +100,43 @@ def test_three_peers_verifies_each_claim(
     assert claim in done.stderr.partition("FAILED")[2]
 
 
-@contextmanager
-def run_interactively(
-    name: str, *arguments: str, exit_status: int
-) -> Iterator[subprocess.Popen[str]]:
-    """Start an example interactively, then send SIGINT and check its exit status on leaving the
-    block."""
-    with start_example(EXAMPLES / name, *arguments) as process:
-        try:
-            yield process
-            process.send_signal(signal.SIGINT)
-            assert process.wait(10) == exit_status
-            assert process.stderr is not None
-            assert process.stderr.read() == ""
-        finally:
-            process.kill()
-
-
-def next_line(process: subprocess.Popen[str]) -> str:
-    assert process.stdout is not None
-    return process.stdout.readline().strip()
-
-
-def read_join_address(process: subprocess.Popen[str], placeholder: str) -> str:
-    """Check the join command that an example prints, and return the address in it.
-
-    ``placeholder`` is the one argument that the user has to replace.
-    """
-    *command, name, address = next_line(process).removeprefix("to join: ").split()
-    assert command == process.args[:2]  # type: ignore[index]
-    assert name == placeholder
-    return address
-
-
-@deep_only
-def test_interactive_presence_shows_joins_and_departures() -> None:
-    with run_interactively("presence.py", "ann", exit_status=0) as ann:
-        address = read_join_address(ann, "NICKNAME")
-        assert next_line(ann) == "here: ann"
-        with run_interactively("presence.py", "zoe", address, exit_status=0) as zoe:
-            assert next_line(ann) == "here: ann zoe"
-            read_join_address(zoe, "NICKNAME")
-            while next_line(zoe) != "here: ann zoe":
-                pass
-        assert next_line(ann) == "here: ann"
-
-
-def test_interactive_store_executes_commands_and_rejects_invalid_ones(tmp_path: Path) -> None:
-    with run_interactively(
-        "key_value_store.py", str(tmp_path / "a"), exit_status=-signal.SIGINT
-    ) as store:
-        read_join_address(store, "DIRECTORY")
-        assert store.stdin is not None
-        output = {}
-        for line in ("nonsense", "put x", "", "put x 1", "get x", "list"):
-            print(line, file=store.stdin, flush=True)
-            output[line] = next_line(store)
-        wrong = "refused: use put KEY VALUE, get KEY, del KEY, or list"
-        assert output == {
-            **dict.fromkeys(("nonsense", "put x", ""), wrong),
-            "put x 1": "ok",
-            "get x": "1",
-            "list": "x",
-        }
+def run_chat_tests(directory: Path, *options: str) -> subprocess.CompletedProcess[str]:
+    """Run the chat's own tests on the chat.py in ``directory``, without the project's settings."""
+    shutil.copy(EXAMPLES / "chat/test_chat.py", directory)
+    command = [sys.executable, "-m", "pytest", "-W", "error", "--timeout", "30", *options]
+    return subprocess.run(command, cwd=directory, capture_output=True, text=True, check=False)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["presence.py", "key_value_store.py"])
-@pytest.mark.parametrize("wrong", [["--help"], ["name", "a:b:c"]])
-def test_usage_error_is_one_line(name: str, wrong: list[str], tmp_path: Path) -> None:
-    with start_example(EXAMPLES / name, *wrong, directory=tmp_path) as process:
-        output, errors = process.communicate(timeout=20)
-    assert (process.returncode, output, errors.count("\n")) == (2, "", 1), errors
-    assert f"; usage: {name} [" in errors
-    assert list(tmp_path.iterdir()) == []
+def test_chat_passes_its_own_tests(tmp_path: Path) -> None:
+    shutil.copy(EXAMPLES / "chat/chat.py", tmp_path)
+    done = run_chat_tests(tmp_path)
+    assert done.returncode == 0, done.stdout
+
+
+@deep_only
+@pytest.mark.parametrize(
+    ("right", "wrong", "test"),
+    [
+        (
+            "not await sessions.touch(session) or",
+            "await sessions.put(session, 'ann') or",
+            "after_a_partition",
+        ),
+        ("await authenticate(session)", "session", "needs_a_session"),
+        ("except ValueError", "except KeyError", "too_long"),
+        ("if session in sessions:", "if session:", "ends_an_open_chat"),
+    ],
+)
+def test_broken_chat_fails_its_own_test(right: str, wrong: str, test: str, tmp_path: Path) -> None:
+    broken_copy("chat/chat.py", tmp_path, right, wrong)
+    done = run_chat_tests(tmp_path, "-k", test)
+    assert done.returncode == pytest.ExitCode.TESTS_FAILED, done.stdout
+
+
+def test_library_guide_quotes_a_test_of_the_chat() -> None:
+    [block] = python_blocks(section(page("guides/library.md"), "Test your program"))
+    assert block in (EXAMPLES / "chat/test_chat.py").read_text(encoding="utf-8")
 
 
 @pytest.mark.slow

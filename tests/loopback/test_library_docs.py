@@ -5,6 +5,7 @@ import asyncio
 import re
 from pathlib import Path
 from typing import Any, get_args
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -88,6 +89,29 @@ def test_map_tag_and_channel_examples_print_what_they_have_written() -> None:
             limits = {"rps": 100}
             assert printed == [(limits, None, 2), ("limits", limits), (b.name, "a"), (1,)]
         await watching
+
+    asyncio.run(asyncio.wait_for(test(), 30))
+
+
+def test_periodic_job_example_runs_on_the_peer_with_the_lowest_name() -> None:
+    [block] = python_blocks(section(page("guides/library.md"), "Run a periodic job"))
+    one_round = block.replace("while True", "for _ in [0]").replace("sleep(60)", "sleep(0)")
+
+    async def count_runs(mesh: Mesh) -> int:
+        job = AsyncMock()
+        await run(one_round, mesh=mesh, asyncio=asyncio, send_reminders=job)
+        return job.await_count
+
+    async def test() -> None:
+        async with two() as meshes:
+            low, high = sorted(meshes, key=lambda mesh: mesh.name)
+            await low.set_tags(role="web")
+            await high.set_tags(role="web")
+            await until(lambda: low.peers(role="web") and high.peers(role="web"))
+            assert [await count_runs(low), await count_runs(high)] == [1, 0]
+            await low.stop()
+            await until(lambda: not high.peers())
+            assert await count_runs(high) == 1
 
     asyncio.run(asyncio.wait_for(test(), 30))
 

@@ -50,7 +50,8 @@ def find_unsafe_examples(text, suffix):
 
 
 def test_examples_have_a_secret_or_listen_on_loopback():
-    files = [file for each in PATTERNS for file in ROOT.glob(each) if file.suffix != ".pyc"]
+    files = [file for each in PATTERNS for file in ROOT.glob(each) if file.is_file()]
+    files = [file for file in files if file.suffix != ".pyc"]
     found = {file: find_unsafe_examples(file.read_text("utf-8"), file.suffix) for file in files}
     assert {file.name: unsafe for file, unsafe in found.items() if unsafe} == {}
 

@@ -24,27 +24,12 @@ def run_example(path: Path, *wrapper: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-def start_example(
-    path: Path, *arguments: str, directory: Path | None = None
-) -> subprocess.Popen[str]:
-    """Start an example in ``directory``, with pipes for its standard streams."""
-    return subprocess.Popen(
-        [sys.executable, str(path), *arguments],
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        text=True,
-        env=os.environ | {"PYTHONPATH": str(ROOT)},
-        cwd=directory,
-    )
-
-
 def broken_copy(name: str, directory: Path, right: str, wrong: str) -> Path:
     """Copy an example into ``directory``, replacing the one occurrence of ``right`` with
     ``wrong``."""
     text = (EXAMPLES / name).read_text(encoding="utf-8")
     assert text.count(right) == 1, f"{name} has {right!r} {text.count(right)} times"
-    copy = directory / name
+    copy = directory / Path(name).name
     copy.write_text(text.replace(right, wrong), encoding="utf-8")
     return copy
 

@@ -9,8 +9,7 @@ from meshnet import testing
 from meshnet.testing import Cluster, strategies
 from support.pages import flat, page, python_blocks, section
 
-LIBRARY = page("guides/library.md")
-PAGE = section(LIBRARY, "Test your program") + section(LIBRARY, "Test kit")
+PAGE = section(page("guides/library.md"), "Test kit")
 WORDS = re.compile(r"\w+").findall
 CLUSTER_EXAMPLE, HYPOTHESIS_EXAMPLE = python_blocks(PAGE)
 
