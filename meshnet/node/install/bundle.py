@@ -36,7 +36,7 @@ from meshnet.node.install.paths import (
     STANDBY,
     get_backup_path,
 )
-from meshnet.node.install.relocation import relocate
+from meshnet.node.install.relocation import check_owned_by_root, relocate
 from meshnet.version import __version__
 
 _HERE = Path(__file__).parent
@@ -241,7 +241,9 @@ def _list_binaries() -> Iterator[tuple[str, Path]]:
     yield _EXECUTABLE, Path(sys.executable)
     yield from ((f"{_EXTENSIONS}/{path.name}", path) for path in extensions)
     for path in interpreter.list_libraries(extensions):
-        if not _C_LIBRARY.match(path.name):
+        if _C_LIBRARY.match(path.name):
+            check_owned_by_root(path)
+        else:
             yield f"python/lib/{path.name}", path
 
 
@@ -249,10 +251,10 @@ def _list_packages() -> Iterator[tuple[str, Path]]:
     """Yield (path in site-packages, source path) for each file of meshnet and its dependencies."""
     yield from interpreter.list_files(_PACKAGE)
     for distribution in _find_dependencies():
-        if distribution.files is None:  # Older Debian packages have no file list.
+        if distribution.files is None:  # A distribution's package may omit the file list.
             raise ConfigError(
                 f"cannot copy {distribution.name}: the system package has no file list; "
-                "install meshnet in a virtual environment (python3 -m venv)"
+                "install meshnet in a virtual environment (python3.15 -m venv)"
             )
         for file in distribution.files:
             if ".." not in file.parts and file.suffix != ".pyc":

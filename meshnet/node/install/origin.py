@@ -56,9 +56,12 @@ def _read_origin() -> dict[str, str]:
 
 def _hash_modules(source: Path) -> bytes:
     """Hash the Python modules below ``source``. Return no bytes if one is unreadable."""
+    digest = hashlib.blake2b()
     try:
-        return hashlib.blake2b(
-            b"".join(map(Path.read_bytes, sorted(source.rglob("*.py"))))
-        ).digest()
+        # A user may own the source, so root reads neither a FIFO nor a whole file at once.
+        for path in filter(Path.is_file, sorted(source.rglob("*.py"))):
+            with path.open("rb") as file:
+                hashlib.file_digest(file, lambda: digest)
     except OSError:
         return b""
+    return digest.digest()

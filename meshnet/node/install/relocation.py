@@ -7,7 +7,9 @@ its own (ld.so(8)). The shared objects therefore lose theirs. No edit changes th
 from __future__ import annotations
 
 import mmap
+import os
 import re
+import stat
 import struct
 from pathlib import Path
 
@@ -26,6 +28,7 @@ _SEARCH_PATH = b"$ORIGIN/../lib\0"
 _SPARE_STRING = re.compile(re.escape(_SEARCH_PATH) + rb"|__gmon_start__\0|_ITM_registerTMClone")
 # Outside /usr and /etc, this prefix is that of a private build, such as conda's.
 _OPENSSL_PREFIX = re.compile(rb'OPENSSLDIR: "(?!/usr/|/etc/)(/[^"\0]{3,}/)ssl"')
+_OPENSSL_DIRECTORY = re.compile(rb'OPENSSLDIR: "([^"\0]+)"')
 _REMEDY = "install meshnet with a Python that uv has downloaded"
 
 
@@ -48,6 +51,16 @@ def relocate(path: Path, *, is_executable: bool) -> None:
         image[dynamic] = b"".join(_DYNAMIC_ENTRY.pack(*each) for each in new)
         if path.name.startswith("libcrypto"):
             image[:] = _replace_openssl_prefix(image[:])
+            for directory in _OPENSSL_DIRECTORY.findall(image):
+                check_owned_by_root(Path(os.fsdecode(directory)))
+
+
+def check_owned_by_root(path: Path) -> None:
+    """Raise ConfigError if a user could replace ``path``, from which the copy would load code."""
+    for each in filter(Path.exists, (path, *path.parents)):
+        status = each.stat()
+        if status.st_uid != 0 or status.st_mode & stat.S_IWOTH:
+            raise ConfigError(f"this Python needs {path}, which a user can change; {_REMEDY}")
 
 
 def _replace_openssl_prefix(library: bytes) -> bytes:

@@ -1,5 +1,6 @@
 """The Debian package takes over from a bundle, and a bundle knows where it was copied from."""
 
+import os
 import shutil
 import sys
 from pathlib import Path
@@ -72,6 +73,7 @@ def test_bundle_names_the_command_of_another_build(
     monkeypatch.setattr(sys, "prefix", str(paths.BUNDLE_DIR))
     monkeypatch.setattr(origin, "_SOURCE", copy)
     assert origin.find_original_invocation() == str(command)
+    os.mkfifo(source / "pipe.py")
     assert origin.find_other_build() is None
     (source / "version.py").write_text("2")
     assert origin.find_other_build() == command

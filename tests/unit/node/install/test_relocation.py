@@ -91,3 +91,11 @@ def test_only_a_private_openssl_loses_its_directory(tmp_path, prefix, directory,
     paths = re.findall(rb"</+([a-z/]+)>\0", library.read_bytes())
     assert [f"/{path.decode()}" for path in paths] == [directory, certificates]
     assert library.stat().st_size == size
+
+
+@pytest.mark.slow
+def test_openssl_whose_directory_a_user_can_create_is_refused(tmp_path):
+    library = tmp_path / "libcrypto.so.3"
+    compile_c('char *text = "OPENSSLDIR: \\"/tmp/brew/etc/openssl@3\\"";', library, "-shared")
+    with pytest.raises(ConfigError, match="openssl@3"):
+        relocate(library, is_executable=False)
