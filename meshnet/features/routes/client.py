@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import Executor
 from ipaddress import ip_address
-from types import MappingProxyType
 from typing import NamedTuple
 
 from meshnet.aio import clock
@@ -54,7 +53,7 @@ class RouteClient:
         executor: Executor | None = None,
         *,
         has_underlay: bool = True,
-        sites: Mapping[Network, Network] = MappingProxyType({}),
+        sites: Mapping[Network, Network] = frozendict(),
         get_ranges: Callable[[], Collection[Network]] = tuple,
     ) -> None:
         self._mesh, self._routes = mesh, routes
@@ -99,7 +98,7 @@ class RouteClient:
         self,
         accepted: Collection[Network],
         overlay: Collection[Network],
-        served: Mapping[Network, bool] = MappingProxyType({}),
+        served: Mapping[Network, bool] = frozendict(),
         settle_s: float = HOLD_S,
     ) -> None:
         """Install the routes within ``accepted``. A failure makes them unavailable in `statuses`.

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from ipaddress import ip_network
-from types import MappingProxyType
 from typing import NamedTuple
 
 from meshnet.features.routes.model import find_overlap
@@ -21,7 +20,7 @@ class OwnNetworks(NamedTuple):
 
     on_link: Collection[Network] = ()
     routed: Collection[Network] = ()
-    bridges: Mapping[Network, str] = MappingProxyType({})
+    bridges: Mapping[Network, str] = frozendict()
 
     def find_exclusions(self, prefix: Network) -> set[Network]:
         """Return the parts of ``prefix`` that the host keeps reaching without the mesh.

@@ -10,7 +10,6 @@ import socket
 import struct
 from collections.abc import Collection, Mapping
 from ipaddress import ip_address
-from types import MappingProxyType
 
 from meshnet.ids import Network
 from meshnet.linux.firewall.conntrack import Flow, build_port_hint
@@ -36,7 +35,7 @@ class NatState(Value):
 
     addresses: frozenset[bytes] = frozenset()
     masqueraded: frozenset[bytes] = frozenset()
-    published: Mapping[bytes, bytes] = MappingProxyType({})
+    published: Mapping[bytes, bytes] = frozendict()
 
     def merged(self, other: NatState) -> NatState:
         """Return the union of two features' address translation."""
