@@ -1,6 +1,5 @@
 #!/usr/bin/env bash
-# Installs the Debian packages that a purpose lacks: tools/deps.sh dist|demo|test|system|deep
-#   dist    the tools that `make deb` and `make dist` need, except a container runtime
+# Installs the Debian packages that a purpose lacks: tools/deps.sh demo|test|system|deep
 #   demo    the tools that `make demo` needs
 #   test    also the small tools that tests use; tools/engines.sh unpacks the large ones
 #   system  also a browser
@@ -19,7 +18,6 @@ deep_tools='cpio mmdebstrap qemu-system-arm qemu-system-x86'
 # Check for the program, not the package, so that other installation methods count too.
 is_there() {
   case $1 in
-    python3-venv) "$PYTHON" -c 'import ensurepip, venv' ;;
     bind9-dnsutils) command -v dig ;;
     chromium-headless-shell) command -v chromium-headless-shell || command -v chromium || command -v chromium-browser ;;
     fonts-dejavu-core) [ -n "$(find /usr/share/fonts -name '*.[ot]tf' -print -quit)" ] ;;
@@ -51,12 +49,11 @@ lacking() {
 }
 
 case ${1:-} in
-  dist) wanted=python3-venv ;;
   demo) wanted=$demo_tools ;;
   test) wanted="$demo_tools $test_tools" ;;
   system) wanted="$demo_tools $test_tools $system_tools" ;;
   deep) wanted="$demo_tools $test_tools $system_tools $deep_tools" ;;
-  *) die 'usage: tools/deps.sh dist|demo|test|system|deep' ;;
+  *) die 'usage: tools/deps.sh demo|test|system|deep' ;;
 esac
 
 # shellcheck disable=SC2086  # word splitting is intended
@@ -72,6 +69,5 @@ fi
 # shellcheck disable=SC2086  # word splitting is intended
 absent=$(lacking $wanted)
 [ -n "$absent" ] || exit 0
-[ "$1" != dist ] || die "$PYTHON has no ensurepip: install the package $absent, or set PYTHON=... to use another"
 # The demo reports what it skips.
 [ "$1" = demo ] || say "tests that need these missing Debian packages are skipped: $absent" >&2

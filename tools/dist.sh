@@ -30,16 +30,16 @@ trap 'rm -rf "$work"' EXIT
 log=$work/log src=$work/src dist=$repo/dist
 
 # Each version of the lock files gets its own environment, so concurrent builds of different commits do not collide.
-tools=$(realpath -m .venv/dist)/$(cat deploy/locks/{runtime,tools}.txt | sha256sum | cut -c 1-12)
+tools=$(realpath -m .venv/dist)/$(cat .python-version deploy/locks/{runtime,tools}.txt | sha256sum | cut -c 1-12)
 uv=$tools/bin/uv
 
 install_tools() {
+  require_python
   mkdir -p "${tools%/*}"
   exec {lock}>"$tools.lock"
   flock "$lock"
   # After a distribution upgrade, the environment's new Python finds none of its packages.
   if [ ! -e "$tools/.complete" ] || ! "$tools/bin/python" -I -c 'import click_man' 2>/dev/null; then
-    tools/deps.sh dist
     say 'installing the build tools into .venv/dist'
     "$PYTHON" -m venv --clear "$tools"
     sed -n '/^uv==/,/# via/p' deploy/locks/tools.txt >"$work/uv.txt"

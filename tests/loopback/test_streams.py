@@ -43,7 +43,6 @@ async def serving(path: Path, feed: Feed, timeout_s: float = 5.0) -> AsyncIterat
         yield server
     finally:
         await server.stop()
-        path.unlink(missing_ok=True)  # noqa: ASYNC240  # From Python 3.13 on the server removes it.
 
 
 def run(test: Callable[[], Awaitable[None]]) -> None:

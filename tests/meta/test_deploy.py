@@ -143,11 +143,10 @@ def test_containerfile_copies_all_build_inputs() -> None:
 @pytest.mark.parametrize(
     ("machine", "python_version", "has_wheel"),
     [
-        ("x86_64", "3.11", True),
         ("x86_64", "3.15", True),
         ("x86_64", "3.16", False),
-        ("aarch64", "3.11", False),
-        ("armv7l", "3.11", False),
+        ("aarch64", "3.15", False),
+        ("armv7l", "3.15", False),
     ],
 )
 def test_pytun_is_required_only_where_it_has_a_wheel(
