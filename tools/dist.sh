@@ -30,23 +30,36 @@ trap 'rm -rf "$work"' EXIT
 log=$work/log src=$work/src dist=$repo/dist
 
 # Each version of the lock files gets its own environment, so concurrent builds of different commits do not collide.
-tools=$(realpath -m .venv/dist)/$(cat .python-version deploy/locks/{runtime,tools}.txt | sha256sum | cut -c 1-12)
-uv=$tools/bin/uv
+tools=$(realpath -m .venv/dist)/$(cat deploy/locks/{interpreter,runtime,tools}.txt | sha256sum | cut -c 1-12)
+python=$tools/bin/python uv=$tools/bin/uv
+export ARCHIVES=${tools%/*}/archives
 
+# require_interpreter_tools STRIP PACKAGE: installs the programs that tools/interpreter.sh lacks, or names their packages.
+require_interpreter_tools() {
+  local program missing=()
+  for program in curl unzip zstd; do command -v "$program" >/dev/null || missing+=("$program"); done
+  command -v "$1" >/dev/null || missing+=("$2")
+  [ ${#missing[@]} != 0 ] || return 0
+  if is_root && command -v apt-get >/dev/null; then apt_install ca-certificates "${missing[@]}" && return; fi
+  die "the build needs more programs to unpack the interpreter: please install ${missing[*]}"
+}
+
+# The tools run on the locked interpreter, so the build host needs no Python.
 install_tools() {
-  require_python
   mkdir -p "${tools%/*}"
   exec {lock}>"$tools.lock"
   flock "$lock"
-  # After a distribution upgrade, the environment's new Python finds none of its packages.
-  if [ ! -e "$tools/.complete" ] || ! "$tools/bin/python" -I -c 'import click_man' 2>/dev/null; then
+  if [ ! -e "$tools/.complete" ]; then
+    require_interpreter_tools strip binutils
     say 'installing the build tools into .venv/dist'
-    "$PYTHON" -m venv --clear "$tools"
+    rm -rf "$tools"
+    tools/interpreter.sh "$(uname -m | sed 's/x86_64/amd64/; s/aarch64/arm64/')" / "$tools"
     sed -n '/^uv==/,/# via/p' deploy/locks/tools.txt >"$work/uv.txt"
-    quietly "$log" "$tools/bin/pip" install --require-hashes -r "$work/uv.txt"
+    quietly "$log" "$python" "$(echo "$tools"/lib/python3*/ensurepip/_bundled/pip-*.whl)/pip" \
+      install --require-hashes -r "$work/uv.txt"
     # The man pages and the completions are generated from the commands, which import the dependencies.
     for name in tools runtime; do
-      quietly "$log" "$uv" pip install --python "$tools" --require-hashes --only-binary :all: -r "deploy/locks/$name.txt"
+      quietly "$log" "$uv" pip install --python "$python" --require-hashes --only-binary :all: -r "deploy/locks/$name.txt"
     done
     touch "$tools/.complete"
   fi
@@ -73,7 +86,7 @@ pack() { tar -C "$1" -c --sort=name --mtime="@$SOURCE_DATE_EPOCH" --owner=0 --gr
 run_backend() {
   [ ! -e "$work/python" ] || return 0
   install_tools
-  quietly "$log" "$uv" build --python "$tools" --build-constraints "$src/deploy/locks/build.txt" --require-hashes \
+  quietly "$log" "$uv" build --python "$python" --build-constraints "$src/deploy/locks/build.txt" --require-hashes \
     --out-dir "$work/python" "$src"
 }
 
@@ -87,27 +100,18 @@ build_python() {
   pack "$work" "$sdist" >"$dist/$sdist.tar.gz"
 }
 
-# require_interpreter_tools MACHINE: installs the programs that tools/interpreter.sh lacks, or names their packages.
-require_interpreter_tools() {
-  local program missing=()
-  for program in curl unzip zstd; do command -v "$program" >/dev/null || missing+=("$program"); done
-  command -v "$1-linux-gnu-strip" >/dev/null || missing+=("binutils-${1/_/-}-linux-gnu")
-  [ ${#missing[@]} != 0 ] || return 0
-  if is_root && command -v apt-get >/dev/null; then apt_install ca-certificates "${missing[@]}" && return; fi
-  die "the Debian package needs more programs to build its interpreter: please install ${missing[*]}"
-}
-
 build_deb() {
-  local architecture package
+  local architecture machine package
   command -v dpkg-deb >/dev/null || die 'the Debian package needs dpkg-deb: please install dpkg'
   for architecture in ${ARCHITECTURES:=$(dpkg --print-architecture)}; do
     [ -n "${machines[$architecture]:-}" ] ||
       die "there is no package for $architecture: set ARCHITECTURES to ${!machines[*]}, or use pipx"
-    require_interpreter_tools "${machines[$architecture]}"
+    machine=${machines[$architecture]}
+    require_interpreter_tools "$machine-linux-gnu-strip" "binutils-${machine/_/-}-linux-gnu"
   done
   run_backend
   quietly "$log" env -i SOURCE_DATE_EPOCH="$SOURCE_DATE_EPOCH" PATH="$PATH" PYTHONPATH="$src" \
-    "$tools/bin/python" -B "$src/tools/command_docs.py" "$work/share"
+    "$python" -B "$src/tools/command_docs.py" "$work/share"
   # The pattern that the docs pass to apt must match only this build.
   for package in "$dist"/meshnet_*.deb; do
     [ ! -e "$package" ] || { say "deleting ${package##*/}, of an earlier build" && rm "$package"; }
@@ -117,10 +121,10 @@ build_deb() {
 
 # install_libraries DIRECTORY ARCHITECTURE: installs meshnet and its dependencies.
 install_libraries() {
-  quietly "$log" "$uv" pip install --python "$tools" --target "$1" --link-mode copy --require-hashes --only-binary :all: \
+  quietly "$log" "$uv" pip install --python "$python" --target "$1" --link-mode copy --require-hashes --only-binary :all: \
     --python-version "$python_version" --python-platform "${machines[$2]}-manylinux_${glibc/./_}" \
     -r "$src/deploy/locks/runtime.txt"
-  "$tools/bin/python" -m zipfile -e "$work"/python/*.whl "$1"
+  "$python" -m zipfile -e "$work"/python/*.whl "$1"
   # The dependencies' scripts name the build's interpreter. dpkg, not pip, owns the files that RECORD lists.
   rm -rf "${1:?}"/{bin,.lock} "$1"/*.dist-info/RECORD "$1"/meshnet/node/install/*.sh
   find "$1" -type f -exec chmod 644 {} +
@@ -137,7 +141,7 @@ build_one_deb() {
   local library=$program/lib/python$python_version
   local packages=$library/site-packages
 
-  ARCHIVES=${tools%/*}/archives "$src/tools/interpreter.sh" "$1" "$root" /usr/lib/meshnet
+  "$src/tools/interpreter.sh" "$1" "$root" /usr/lib/meshnet
   # dpkg owns the directory, so pip has no use there.
   rm -r "$library/ensurepip"
   install_libraries "$packages" "$1"
@@ -195,7 +199,7 @@ build_sbom() {
   sed "s/^dynamic = .*/version = \"$version\"/" "$src/pyproject.toml" >"$src/static.toml"
   quietly "$log" env -C "$src" "$tools/bin/cyclonedx-py" requirements --output-reproducible --pyproject static.toml \
     --output-file "$work/sbom.json" deploy/locks/runtime.txt
-  "$tools/bin/python" "$src/tools/extend_sbom.py" "$work/sbom.json" "$src/deploy/locks/interpreter.txt"
+  "$python" "$src/tools/extend_sbom.py" "$work/sbom.json" "$src/deploy/locks/interpreter.txt"
   mv "$work/sbom.json" "$dist/meshnet-$version.cdx.json"
 }
 
@@ -223,7 +227,7 @@ update_locks() {
   "${compile[@]}" --group dist --constraints deploy/locks/runtime.txt -o deploy/locks/tools.txt
   if [ -n "${UPGRADE:-}" ] || ! grep -qsF " python $python_version." deploy/locks/interpreter.txt; then
     command -v micromamba >/dev/null || die 'the lock file of the interpreter needs micromamba: please install it'
-    "$PYTHON" tools/lock_interpreter.py "$python_version" >"$work/interpreter.txt"
+    "$python" tools/lock_interpreter.py "$python_version" >"$work/interpreter.txt"
     cp "$work/interpreter.txt" deploy/locks
   fi
 }

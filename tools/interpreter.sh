@@ -18,10 +18,12 @@ die() {
 [[ $# = 3 && $3 = /* ]] || die 'usage: tools/interpreter.sh ARCHITECTURE ROOT PREFIX'
 architecture=$1 prefix=$3 tree=${2%/}$3
 case $architecture in
-  amd64) strip=x86_64-linux-gnu-strip ;;
-  arm64) strip=aarch64-linux-gnu-strip ;;
+  amd64) machine=x86_64 ;;
+  arm64) machine=aarch64 ;;
   *) die "there is no interpreter for $architecture: build for amd64 or arm64, or use pipx" ;;
 esac
+strip=$machine-linux-gnu-strip
+[ "$(uname -m)" != "$machine" ] || strip='strip'
 
 lock=$(dirname "$0")/../deploy/locks/interpreter.txt
 channel=${CONDA_FORGE:-https://conda.anaconda.org/conda-forge}

@@ -170,13 +170,15 @@ def test_make_dist_builds_every_file_reproducibly(tmp_path):
 
 
 @deep_only
-def test_build_tools_are_reinstalled_after_an_upgrade_of_python(tmp_path):
-    checkout = Checkout(tmp_path / "checkout")
+def test_package_is_built_without_a_python_of_the_host(tmp_path):
+    checkout, programs = Checkout(tmp_path / "checkout"), tmp_path / "bin"
     (checkout.directory / ".venv").unlink()  # Leave the shared tools alone.
-    checkout.build(tmp_path / "before", "sbom")
-    [libraries] = checkout.directory.glob(".venv/dist/*/lib/python3.*")
-    libraries.rename(libraries.with_name("python3.0"))
-    assert any(checkout.build(tmp_path / "after", "sbom").iterdir())
+    programs.mkdir()
+    for name in ("python", "python3", PYTHON):
+        (programs / name).symlink_to("/bin/false")
+    variables = {"PATH": f"{programs}:{os.environ['PATH']}", "PYTHON": "/bin/false"}
+    dist = checkout.build(tmp_path / "dist", "deb", "sbom", **variables)
+    assert sorted(each.suffix for each in dist.iterdir()) == [".deb", ".json"]
 
 
 @deep_only
