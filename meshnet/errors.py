@@ -147,6 +147,10 @@ class DeliveryError(MeshError):
         super().__init__(*args)
         self.code = code
 
+    def __str__(self) -> str:
+        """Return the text unchanged, because it may be that of an application's handler."""
+        return Exception.__str__(self)
+
     @classmethod
     def from_reason(cls, reason: str) -> DeliveryError:
         """Build a message delivery error from the reason why the message was not acknowledged."""

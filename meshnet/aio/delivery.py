@@ -65,7 +65,9 @@ async def wait_delivered(
     timeout_s: float,
 ) -> None:
     """Wait for the ``commits``, and then for the live peers that have ``tags``."""
-    pending = {peer.name: peer.nickname for peer in list_peers(get_engine(), tags)}
+    pending = {
+        peer.name: peer.nickname or peer.name.short for peer in list_peers(get_engine(), tags)
+    }
     if old := [pending[p] for p in pending if not get_engine().views.announces(p, ADOPTS)]:
         raise DeliveryError(
             f"release 0.5 on {join_names(old)} cannot confirm a delivery: "

@@ -5,18 +5,32 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Iterator, Mapping
 from itertools import batched
 
-from meshnet.aio.expiry import STAMP, VALUE, Expiry, remove_keys
+from meshnet.aio.expiry import STAMP, VALUE, Expiry, add_removal
 from meshnet.aio.shared_map import Codec, Map, MapChange, _Absent, _Removal, _Watch
+from meshnet.core.gossip.state.fragments import MAX_CHANNEL_NAME_BYTES
 from meshnet.crdt.base import MAX_KEY_BYTES, KeyChange
 from meshnet.crdt.batch import MAX_BATCH_OPERATIONS, Batch
-from meshnet.crdt.dots import Origin
 from meshnet.crdt.orset import OrMap
 from meshnet.errors import ConfigError
 from meshnet.wire.cursor import pack_text
 
-CHANNEL_PREFIX = "expiring:"
-"""Precedes the map's name in that of its channel, which keeps the stamps from plain maps."""
+# It keeps the stamps from a plain map of the same name.
+_CHANNEL_PREFIX = "expiring:"
 MIN_TTL_S, MAX_TTL_S = 0.001, 100 * 365 * 86400
+
+
+def build_channel_name(name: str) -> str:
+    """Return the name of an expiring map's channel. Raises ConfigError."""
+    try:
+        pack_text(name, MAX_CHANNEL_NAME_BYTES - len(_CHANNEL_PREFIX))
+    except (ValueError, TypeError) as error:
+        raise ConfigError(f"map name: {error}") from None
+    return _CHANNEL_PREFIX + name
+
+
+def _check_key(key: str) -> str:
+    pack_text(key, MAX_KEY_BYTES - len(VALUE))
+    return key
 
 
 def check_ttl(ttl_s: float) -> None:
@@ -55,13 +69,13 @@ class ExpiringMap[V](Map[V]):
 
     async def put_all(self, items: Mapping[str, V]) -> None:
         """Set many keys, as `Map.put_all` does. Up to 5,000 keys form one atomic update."""
-        stamp = self._expiry.pack_stamp(self._ttl_s)
-        entries: list[tuple[str, bytes]] = []
-        for key, value in items.items():
-            pack_text(key, MAX_KEY_BYTES - len(VALUE))
-            entries += (VALUE + key, self._encode(key, value)), (STAMP + key, stamp)
-        for part in batched(entries, MAX_BATCH_OPERATIONS, strict=False):
-            await self._channel.update(self._put_entries, part)
+        encoded = [(_check_key(key), self._encode(key, value)) for key, value in items.items()]
+        for part in batched(encoded, MAX_BATCH_OPERATIONS // 2, strict=False):
+            batch, stamp = Batch[OrMap](), self._expiry.pack_stamp(self._ttl_s)
+            for key, raw in part:
+                batch.add(OrMap.put, VALUE + key, raw)
+                batch.add(OrMap.put, STAMP + key, stamp)
+            await self._channel.update(batch)
 
     async def touch(self, key: str) -> bool:
         """Restart the lifetime of ``key``, or return False if it is absent.
@@ -70,23 +84,14 @@ class ExpiringMap[V](Map[V]):
         """
         if key not in self:
             return False
-        stamp = self._expiry.pack_stamp(self._ttl_s)
-        await self._channel.update(self._put_entries, ((STAMP + key, stamp),))
+        await self._channel.update(OrMap.put, STAMP + key, self._expiry.pack_stamp(self._ttl_s))
         return True
-
-    def _put_entries(
-        self, entries: OrMap, origin: Origin, items: tuple[tuple[str, bytes], ...]
-    ) -> OrMap:
-        batch = Batch[OrMap]()
-        for key, raw in items:
-            batch.add(OrMap.put, key, raw)
-        # Of two concurrent stamps, the later one must win, however often the other was rewritten.
-        now_us = round(self._expiry.read_wall_clock() * 1e6)
-        return batch(entries, origin).with_min_lamport(origin.peer, now_us)
 
     async def remove(self, key: str) -> None:
         """Remove ``key`` if it exists. A concurrent `put` wins, but a `touch` does not."""
-        await self._channel.update(remove_keys, [key])
+        batch = Batch[OrMap]()
+        add_removal(batch, _check_key(key))
+        await self._channel.update(batch)
 
     def watch(self, prefix: str = "") -> AsyncIterator[MapChange[V]]:
         """Yield the entries and their changes, as `Map.watch` does. An expiry is a removal."""

@@ -24,7 +24,9 @@ class KeyFeed(AsyncIterator[KeyChange]):
     them. The queue holds at most a small multiple of those entries, however slow its reader is.
     """
 
-    def __init__(self, opened: OpenChannel[Any], prefix: str, loop: Loop | None) -> None:
+    def __init__(
+        self, opened: OpenChannel[Any], prefix: str, loop: Loop | None, *, with_entries: bool = True
+    ) -> None:
         self._loop = loop
         self._opened = opened
         self._prefix = prefix
@@ -36,7 +38,8 @@ class KeyFeed(AsyncIterator[KeyChange]):
         self._has_ended = False
         self._arrived = asyncio.Event()
         entries = (item for item in opened.value.items() if item[0].startswith(prefix))
-        self._queue(KeyChange(key, None, value) for key, value in entries)
+        if with_entries:
+            self._queue(KeyChange(key, None, value) for key, value in entries)
         self._max_bytes = MIN_COMBINED_BYTES + 2 * self._size_bytes
 
     def receive(self, event: ChannelEvent) -> None:

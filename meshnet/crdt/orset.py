@@ -111,6 +111,17 @@ class OrMap(ObservedRemove[KeyChange], Mapping[str, bytes]):
             return put.value
         return default
 
+    def _list_values(self, key: str) -> tuple[bytes, ...]:
+        """Return the values of all concurrent puts of ``key``, and not only the visible one."""
+        if (ranked := self._dots.concurrent.get(key)) is not None:
+            return tuple(self._dots.live[dot].value for _, dot in ranked)
+        put = self._dots.get_winner(key)
+        return () if put is None else (put.value,)
+
+    def _list_conflicts(self) -> list[str]:
+        """Return the keys that have concurrent puts."""
+        return list(self._dots.concurrent)
+
     def items(self) -> MapItems:
         """Return a view of the keys and values, in arbitrary order."""
         return MapItems(self, lambda: ((key, self[key]) for key in self))

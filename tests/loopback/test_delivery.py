@@ -82,16 +82,32 @@ def test_the_wait_covers_a_backlog_that_the_reader_merges_in_many_steps():
 
 def test_a_peer_that_stores_the_write_but_does_not_merge_it_is_named(monkeypatch):
     async def test():
-        async with worker() as (a, here), worker(a, nickname="slow") as (_, there):
+        async with worker() as (a, here), worker(a) as (b, there):
             with monkeypatch.context() as patch:
                 patch.setattr(OpenChannel, "work", lambda *_: [])
                 await here.put("user", b"")
                 await a.wait_replicated(timeout_s=30)
-                with pytest.raises(TimeoutError, match="slow"):
+                with pytest.raises(TimeoutError, match=b.name.short):
                     await a.wait_delivered(timeout_s=0.3)
                 await a.wait_delivered(role="db", timeout_s=30)
             await a.wait_delivered(timeout_s=30)
             assert "user" in there
+
+    asyncio.run(test())
+
+
+def test_the_wait_does_not_include_a_recomputation(monkeypatch):
+    async def test():
+        async with worker() as (a, here), worker(a) as (_, there):
+            await here.put("user", b"")
+            await a.wait_delivered(timeout_s=30)
+            monkeypatch.setattr(OpenChannel, "_start_refold", lambda _: None)
+            there._channel._opened.fold.is_monotonic = False
+            await here.remove("user")
+            await a.wait_delivered(timeout_s=30)
+            assert "user" not in there
+            assert there._channel.is_behind
+            monkeypatch.undo()
 
     asyncio.run(test())
 

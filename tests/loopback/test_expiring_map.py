@@ -108,9 +108,10 @@ def test_a_removal_beats_a_concurrent_touch_but_not_a_put(pass_time):
     asyncio.run(test())
 
 
-def test_the_later_of_two_concurrent_touches_counts(pass_time):
+@pytest.mark.parametrize("skew_s", [0, 10 * TTL_S], ids=["equal clocks", "fast clock"])
+def test_the_later_of_two_concurrent_touches_counts(pass_time, skew_s):
     async def test():
-        async with replica() as (a, here), replica(a) as (b, there):
+        async with replica(skew_s=skew_s) as (a, here), replica(a) as (b, there):
             await here.put("user", "")
             await settle(a)
             with isolate(b):
@@ -165,21 +166,56 @@ def test_a_wrong_clock_neither_shortens_nor_extends_a_lifetime(pass_time, skew_s
     asyncio.run(test())
 
 
-def test_a_newcomer_with_a_fast_clock_removes_nothing(pass_time, monkeypatch):
+def test_a_fast_clock_hides_a_stopped_writers_key_only_from_its_own_peer(pass_time, monkeypatch):
     async def test():
         async with replica() as (a, here):
-            await here.put("user", "")
+            async with replica(a) as (writer, sessions):
+                await sessions.put("user", "")
+                await settle(writer)
             monkeypatch.setattr(expiry.time, "time", lambda: time.time() + 10 * TTL_S)
             async with replica(a) as (b, there):
                 assert "user" not in there
                 changes = there.watch()
                 await settle(a, b)
-                assert "user" in here
-                await here.touch("user")
+                assert await here.touch("user")
                 assert await anext(changes) == ("user", "")
                 assert "user" in there
 
     asyncio.run(test())
+
+
+def test_a_rolling_restart_extends_no_lifetime(pass_time):
+    async def test():
+        async with replica() as (first, restarted):
+            async with replica() as (writer, sessions):
+                await sessions.put("user", "")
+                pass_time(0.6 * TTL_S)
+                writer.connect(first.address)
+                await until(lambda: "user" in restarted)
+            await until(lambda: not first.peers())
+            pass_time(0.6 * TTL_S)
+            assert not await restarted.touch("user")
+
+    asyncio.run(test())
+
+
+def test_peers_that_restart_more_often_than_the_ttl_free_the_space(pass_time, tmp_path):
+    async def test():
+        for run in range(8):
+            with FileState(tmp_path) as state:
+                async with replica(state=state) as (_, sessions):
+                    if not run:
+                        await sessions.put("user", "")
+                    assert ("user" in sessions) == (run < 3)
+                    await asyncio.sleep(0.1)
+                    pass_time(0.4 * TTL_S)
+                    await asyncio.sleep(0.1)
+                    counts.append(count_entries(sessions))
+
+    counts = []
+    asyncio.run(test())
+    assert counts[:4] == [2] * 4
+    assert counts[-1] == 0
 
 
 def test_a_restart_revives_no_expired_key(pass_time, tmp_path):

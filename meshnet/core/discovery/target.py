@@ -16,7 +16,7 @@ STABLE_LINK_S = 5.0
 LINKED = "linked"
 """The result recorded for a dial that established a link."""
 UNNEEDED_TEXT = "no link is needed: it is reachable via other peers (--degree)"
-LEFT_TEXT = "its host has left the mesh; `meshnet forget` removes the address"
+LEFT_TEXT = "its host has left the mesh; `meshnet forget` removes an address that will not return"
 
 
 class TargetState(enum.Enum):
