@@ -20,7 +20,7 @@ async def serve(app: FastAPI) -> AsyncIterator[dict[str, Mesh]]:
         with suppress(errors.ListenError):  # Another worker has this port.
             await mesh.start()
             break
-    sessions = await mesh.expiring_map("sessions", TEXT, ttl_s=3600)
+    sessions = await mesh.expiring_map("sessions", TEXT, ttl_s=3600, allow_offline=True)
     clients = WeakKeyDictionary[WebSocket, str]()  # A closed client is garbage collected.
 
     @app.post("/login")
@@ -37,7 +37,7 @@ async def serve(app: FastAPI) -> AsyncIterator[dict[str, Mesh]]:
 
     @app.get("/me")
     async def authenticate(session: str = Cookie("")) -> str:
-        if not await sessions.touch(session) or session not in sessions:
+        if not await sessions.touch(session):
             raise HTTPException(401)
         return sessions[session]
 

@@ -78,14 +78,14 @@ class ExpiringMap[V](Map[V]):
             await self._channel.update(batch)
 
     async def touch(self, key: str) -> bool:
-        """Restart the lifetime of ``key``, or return False if it is absent.
+        """Restart the lifetime of ``key``, and return whether the map has it when the call returns.
 
         Unlike `put`, this does not undo another peer's concurrent `remove`.
         """
         if key not in self:
             return False
         await self._channel.update(OrMap.put, STAMP + key, self._expiry.pack_stamp(self._ttl_s))
-        return True
+        return key in self  # A removal may have arrived during the update.
 
     async def remove(self, key: str) -> None:
         """Remove ``key`` if it exists. A concurrent `put` wins, but a `touch` does not."""

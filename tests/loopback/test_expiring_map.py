@@ -130,6 +130,16 @@ def test_the_later_of_two_concurrent_touches_counts(pass_time, skew_s):
     asyncio.run(test())
 
 
+def test_touch_reports_a_removal_that_arrives_during_its_update():
+    async def test():
+        async with replica() as (_, sessions):
+            await sessions.put("user", "")
+            is_present, _ = await asyncio.gather(sessions.touch("user"), sessions.remove("user"))
+            assert not is_present
+
+    asyncio.run(test())
+
+
 def test_watch_reports_an_expiry_once_and_no_touch(pass_time):
     async def test():
         async with replica() as (a, here), replica(a) as (b, there):
