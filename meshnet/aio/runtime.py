@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+import socket
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from meshnet._platform import require_linux
+from meshnet._platform.sockets import set_fwmark
 from meshnet.aio import clock, delivery
 from meshnet.aio.messaging import MessageRouter
 from meshnet.aio.persistence import flush
@@ -29,7 +32,7 @@ from meshnet.events import (
     ProbeAnswered,
     StateSynced,
 )
-from meshnet.ports import FramePort, GuardedPort, StatePort
+from meshnet.ports import FastPath, FramePort, GuardedPort, StatePort
 from meshnet.wire.fast_path import compute_vni
 
 if TYPE_CHECKING:
@@ -44,9 +47,9 @@ if TYPE_CHECKING:
     from meshnet.aio.plaintext import PlaintextMonitor
     from meshnet.aio.rpc import Answer, Handler
     from meshnet.aio.troubles import Troubles
-    from meshnet.aio.workers.pool import WorkerPool
+    from meshnet.aio.workers.pool import Process, StartWorker, WorkerPool
     from meshnet.core.engine.engine import Engine
-    from meshnet.core.fastpath.handover import FastPathHandover
+    from meshnet.core.fastpath.handover import FastPathHandover, HeldTunnel
     from meshnet.ids import ChannelId, PeerName
 
 NOT_STARTED = "the mesh is not running; use `async with Mesh(...)`"
@@ -152,6 +155,44 @@ class Runtime:
             self.engine, lease_s, self.ensure_removal_hooks, lambda: self.members, self.drain
         )
         return self.reaper
+
+    def start_workers(
+        self,
+        count: int,
+        start: StartWorker,
+        mark: int,
+        ping: Callable[[PeerName], Awaitable[object]],
+    ) -> WorkerPool:
+        """Start the worker processes, whose sockets get the fwmark ``mark``. Raises MeshError."""
+        if self.workers is not None:
+            raise LocalProtocolError("the mesh already has workers")
+        require_linux("a worker process")
+        from meshnet.aio.workers.pool import WorkerPool
+
+        def start_marked(number: int, channel: socket.socket, udp: socket.socket) -> Process:
+            set_fwmark(udp, mark)
+            return start(number, channel, udp)
+
+        assert self.driver is not None, "only a running mesh starts workers"
+        send = self.driver.frame_io.send_punted
+        self.workers = WorkerPool(
+            self.engine, self.listen_address, count, start_marked, self.drain, ping, send
+        )
+        self.workers.start()
+        return self.workers
+
+    def start_fast_path(
+        self, port: FastPath, network: str, held: Sequence[HeldTunnel], owns_port: bool
+    ) -> None:
+        from meshnet.aio.driver.fastpath_io import FastPathIO
+
+        assert self.driver is not None, "only a running mesh starts a fast path"
+        if self.driver.fast_path_io is not None:
+            raise LocalProtocolError("the mesh already has a fast path")
+        listen_host, _ = self.listen_address
+        self.driver.fast_path_io = FastPathIO(
+            self.engine, port, network, self.drain, held, owns_port, listen_host
+        )
 
     async def trust(
         self,

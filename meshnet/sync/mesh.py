@@ -26,7 +26,7 @@ from meshnet.aio.expiring_map import ExpiringMap as AsyncExpiringMap
 from meshnet.aio.mesh import Mesh as AsyncMesh
 from meshnet.aio.replication import is_successful_exit
 from meshnet.aio.rpc import Question
-from meshnet.aio.shared_map import BYTES, Codec, MapChange
+from meshnet.aio.shared_map import Codec, MapChange
 from meshnet.aio.shared_map import Map as AsyncMap
 from meshnet.aio.tagged_peers import Peer, PublishResult
 from meshnet.crdt.base import Lattice
@@ -135,55 +135,29 @@ class Mesh(Portal[AsyncMesh]):
         """Leave the mesh permanently, before `close`; see `meshnet.Mesh.leave`."""
         self.call(lambda mesh: mesh.leave())
 
-    @overload
-    def map(
-        self, name: str, *, timeout_s: float = 10.0, allow_offline: bool = False
-    ) -> Map[bytes]: ...
-
-    @overload
-    def map[T](
-        self, name: str, codec: Codec[T], *, timeout_s: float = 10.0, allow_offline: bool = False
-    ) -> Map[T]: ...
-
-    def map(
+    def map[T = bytes](
         self,
         name: str,
-        codec: Codec[Any] = BYTES,
+        codec: Codec[T] | None = None,
         *,
         timeout_s: float = 10.0,
         allow_offline: bool = False,
-    ) -> Map[Any]:
+    ) -> Map[T]:
         """Open a shared dictionary, once it has the mesh's contents; see `meshnet.Mesh.map`."""
         opened: AsyncMap[Any] = self.call(
             lambda mesh: mesh.map(name, codec, timeout_s=timeout_s, allow_offline=allow_offline)
         )
         return Map(self, opened)
 
-    @overload
-    def expiring_map(
-        self, name: str, *, ttl_s: float, timeout_s: float = 10.0, allow_offline: bool = False
-    ) -> ExpiringMap[bytes]: ...
-
-    @overload
-    def expiring_map[T](
+    def expiring_map[T = bytes](
         self,
         name: str,
-        codec: Codec[T],
+        codec: Codec[T] | None = None,
         *,
         ttl_s: float,
         timeout_s: float = 10.0,
         allow_offline: bool = False,
-    ) -> ExpiringMap[T]: ...
-
-    def expiring_map(
-        self,
-        name: str,
-        codec: Codec[Any] = BYTES,
-        *,
-        ttl_s: float,
-        timeout_s: float = 10.0,
-        allow_offline: bool = False,
-    ) -> ExpiringMap[Any]:
+    ) -> ExpiringMap[T]:
         """Open a shared dictionary whose keys expire; see `meshnet.Mesh.expiring_map`."""
         opened: AsyncExpiringMap[Any] = self.call(
             lambda mesh: mesh.expiring_map(
