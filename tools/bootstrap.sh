@@ -15,8 +15,9 @@ case ${1:-} in
   *) die 'usage: tools/bootstrap.sh demo|test|fuzz' ;;
 esac
 
-require_python
-version=$(get_python_version)
+version=$("$PYTHON" -c 'import sys; print("%d.%d" % sys.version_info[:2])' 2>/dev/null) || true
+printf '%s\n' "$python_version" "$version" | sort --check=quiet --version-sort ||
+  die "needs Python $python_version: run 'uv python install $python_version', or pass an installed one as PYTHON=PATH"
 
 tools/deps.sh "${1/fuzz/test}"
 

@@ -32,13 +32,6 @@ find_python() {
 PYTHON=${PYTHON:-$(find_python 2>/dev/null)}
 export PYTHON
 
-get_python_version() { "$PYTHON" -c 'import sys; print("%d.%d" % sys.version_info[:2])' 2>/dev/null; }
-
-require_python() {
-  printf '%s\n' "$python_version" "$(get_python_version)" | sort --check=quiet --version-sort ||
-    die "needs Python $python_version: run 'uv python install $python_version', or pass an installed one as PYTHON=PATH"
-}
-
 # quietly LOG COMMAND...: keeps the output in LOG and shows the end of it only when the command fails.
 quietly() {
   local log=$1 status=0

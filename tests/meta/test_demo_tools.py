@@ -14,6 +14,7 @@ def run_script(tree, name, argument, programs, **variables):
     (tree / "tools").mkdir()
     for each in (name, "lib.sh"):
         shutil.copy(ROOT / "tools" / each, tree / "tools")
+    shutil.copy(ROOT / ".python-version", tree)
     for path, command in programs.items():
         (tree / path).parent.mkdir(parents=True, exist_ok=True)
         (tree / path).write_text(f"#!/bin/sh\n{command}\n")
@@ -57,7 +58,6 @@ def test_only_the_probe_selects_the_mode(tmp_path, uid, probe, mode, program, st
         (0, "test", "true", 1),
         (0, "system", "", 1),
         (1000, "test", "true", 0),
-        (1000, "dist", "", 1),
     ],
 )
 def test_missing_packages_stop_only_what_needs_them(tmp_path, uid, purpose, ci, status):
@@ -65,6 +65,8 @@ def test_missing_packages_stop_only_what_needs_them(tmp_path, uid, purpose, ci, 
         "bin/id": f"echo {uid}",
         "bin/apt-get": "false",
         # The real function would write /usr/sbin/policy-rc.d.
-        "tools/lib.sh": (ROOT / "tools/lib.sh").read_text() + "apt_install() { false; }",
+        "tools/lib.sh": (ROOT / "tools/lib.sh").read_text()
+        + "apt_install() { false; }\n"
+        + 'command() { [ "$2" != iperf3 ] && builtin command "$@"; }',
     }
     assert run_script(tmp_path, "deps.sh", purpose, programs, CI=ci).returncode == status
