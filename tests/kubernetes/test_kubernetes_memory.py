@@ -10,6 +10,8 @@ from processes import anonymous_mib, list_process_tree
 from support.matrix import deep_only
 
 MAX_ANONYMOUS_MIB = 80
+# The default guards add this process to the pod.
+MAX_ENFORCER_MIB = 15
 # Each periodic task of the node runs within this time.
 WARM_UP_S = 45
 
@@ -21,9 +23,11 @@ def test_anonymous_memory_without_policies(add_on, pods):
     for client, server in ("ac", "cd", "da"):
         wait_for_response(pods[client], pods[server].address)
     time.sleep(WARM_UP_S)
-    sizes = {}
     for node in DEFAULT_NODES:
-        [launcher] = add_on.cluster.host(node).find_processes("meshnet.node.pod")
-        sizes[node] = [round(anonymous_mib(pid), 1) for pid in list_process_tree(launcher)]
-    print(f"anonymous MiB of the launcher, the node and its helpers: {sizes}")
-    assert max(map(sum, sizes.values())) <= MAX_ANONYMOUS_MIB
+        host = add_on.cluster.host(node)
+        [launcher] = host.find_processes("meshnet.node.pod")
+        [enforcer] = host.find_processes("meshnet.features.policy.enforcer")
+        sizes = {pid: round(anonymous_mib(pid), 1) for pid in list_process_tree(launcher)}
+        print(f"anonymous MiB of the launcher, the node and its helpers on {node}: {sizes}")
+        assert sizes.pop(enforcer) <= MAX_ENFORCER_MIB
+        assert sum(sizes.values()) <= MAX_ANONYMOUS_MIB
