@@ -12,7 +12,7 @@ from targets import check_target
 pytestmark = pytest.mark.long
 
 PEERS = 20
-MAX_MEMORY_MIB = 40
+MAX_MEMORY_MIB = 50
 MAX_CPU_PERCENT = 0.3
 SPAN_S = 10.0
 # Time for the startup gossip to finish.

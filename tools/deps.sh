@@ -10,7 +10,7 @@
 . "$(dirname "$0")/lib.sh"
 
 demo_tools='iproute2 iputils-ping iperf3'
-test_tools='bind9-dnsutils binutils curl dnsmasq-base dnsperf ethtool iputils-arping kmod musl-tools netbase nftables openssh-client passt procps slirp4netns tcpdump'
+test_tools='bind9-dnsutils binutils curl dnsmasq-base dnsperf ethtool iputils-arping kmod musl-tools netbase nftables openssh-client passt procps slirp4netns tcpdump unzip zstd'
 # Without a font, text has no size in the browser.
 system_tools='chromium-headless-shell fonts-dejavu-core'
 deep_tools='cpio mmdebstrap qemu-system-arm qemu-system-x86'

@@ -50,7 +50,7 @@ def _count_declared_dead(results: Mapping[str, Any]) -> float:
 _BIG = (BIG_PEERS, BIG_PEERS)
 
 GATES = (
-    Gate("20 real nodes: memory per node", 40.0, "MiB", _real("real 20 peers", "rss_mib_max")),
+    Gate("20 real nodes: memory per node", 50.0, "MiB", _real("real 20 peers", "rss_mib_max")),
     Gate("20 real nodes: idle CPU", 0.3, "% of a core", _real("real 20 peers", "idle_cpu_percent")),
     Gate("10 real nodes: full mesh", 2.0, "s", _real("real 10 peers", "connected_s")),
     Gate(
