@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshnet.aio.messaging import MAX_SENDERS
+from meshnet.aio.messaging import MAX_MESSAGE_BYTES, MAX_SENDERS
 from meshnet.core.datapath import messaging
 from meshnet.core.datapath.messaging import MAX_PAYLOAD_BYTES, MAX_UNACKED
 from meshnet.core.discovery.cold_start import ColdStart
@@ -269,7 +269,7 @@ def test_unacknowledged_messages_are_limited() -> None:
 def test_library_reference_documents_the_limits() -> None:
     [rows] = tables(section(page("guides/library.md"), "Messages"))
     assert {row[0]: int(row[1].split()[0]) for row in rows} == {
-        "payload": messaging.MAX_PAYLOAD_BYTES,
+        "payload": MAX_MESSAGE_BYTES // 1024,
         "topic": messaging.MAX_TOPIC_BYTES,
         "unacknowledged messages": MAX_SENDERS,
     }
