@@ -32,6 +32,8 @@ def list_resources(add_on):
 
 def test_deleted_pods_leak_nothing(add_on, pods):
     cluster = add_on.cluster
+    add_on.restart()  # A node may still adapt its rules to an earlier test's iptables policy.
+    add_on.wait_until_connected()
     cluster.wait("-nkube-system", "deployment/coredns", "--for=condition=Available")
     before = list_resources(add_on)
     for round_ in range(ROUNDS):
