@@ -1,7 +1,5 @@
 """Control a test cluster manually. Run as root in tests/: ../.venv/bin/python -m kubernetes up"""
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -1,7 +1,5 @@
 """Installs the add-on on a test cluster, and inspects its nodes."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Connections between the standard pods that the nodes' flow caches forward."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 

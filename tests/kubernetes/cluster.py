@@ -11,8 +11,6 @@ A cluster's state is in its directory, and all its names are in namespaces of it
 clusters can run side by side.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import json

@@ -11,8 +11,6 @@ If CLUSTER_DIR names a cluster that was started manually, the tests use it and l
 With CLUSTER_INSTALLER=kubeadm, kubeadm creates the cluster for the connectivity and policy tests.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Generator, Iterator

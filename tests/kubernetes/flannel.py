@@ -6,8 +6,6 @@ the Nodes run those. Otherwise they run two scripts that create the same state a
 scripts.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -3,8 +3,6 @@
 A host's state is in its directory, so that any process can control the host.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

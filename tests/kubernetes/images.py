@@ -1,7 +1,5 @@
 """Builds container images, and imports them into a host's containerd without a registry."""
 
-from __future__ import annotations
-
 import compileall
 import contextlib
 import copy

@@ -5,8 +5,6 @@ The scripts in kubeadm_host/ replace systemd, and add the test machine's setting
 and `kubeadm join`.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Reads the settings that a kubelet, kube-proxy or a privileged pod could change machine-wide."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import stat

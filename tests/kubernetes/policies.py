@@ -1,7 +1,5 @@
 """Keeps a NetworkPolicy on the standard pods, and probes it while a test disrupts the add-on."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Iterator

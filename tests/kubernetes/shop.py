@@ -1,7 +1,5 @@
 """Deploys shop.yaml, and opens the live view as docs/guides/kubernetes.md describes."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -4,8 +4,6 @@ Each fault is a context manager that repairs it on exit. It yields the Unix time
 began, or an earlier one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import time

@@ -1,7 +1,5 @@
 """The installed add-on: its encryption, its permissions, and what it reports."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import json

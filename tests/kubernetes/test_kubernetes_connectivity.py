@@ -3,8 +3,6 @@
 Each test checks all IP families of the cluster.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import socket

@@ -1,7 +1,5 @@
 """`meshnet diagnose` names faults between pods and Services."""
 
-from __future__ import annotations
-
 from kubernetes.hosts import wait_until
 from kubernetes.workloads import build_service
 

@@ -1,7 +1,5 @@
 """Connections and isolation survive a crash, a rolling update and an API server outage."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

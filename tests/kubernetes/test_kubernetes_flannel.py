@@ -3,8 +3,6 @@
 With `pytest -s`, the test prints when each step ended, and the outages that a client saw.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import re

@@ -1,7 +1,5 @@
 """The test cluster leaves nothing on the machine, even if its owner is killed."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The less common kinds of Service, on nodes whose iptables-legacy drops forwarded packets."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

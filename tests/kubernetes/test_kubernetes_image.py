@@ -1,7 +1,5 @@
 """The image that deploy/Containerfile produces, run by containerd."""
 
-from __future__ import annotations
-
 import re
 
 from kubernetes.hosts import wait_until

@@ -3,8 +3,6 @@
 The tests of a class share their hosts. Pytest collects them only with CLUSTER_INSTALLER=kubeadm.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Deleted pods leave no address, record, device or rule."""
 
-from __future__ import annotations
-
 import json
 
 from kubernetes.addon import DEFAULT_NODES

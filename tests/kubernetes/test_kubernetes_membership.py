@@ -1,7 +1,5 @@
 """Tests the key, the peers and the range of the add-on on a real cluster."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """The add-on's pod stays within its memory budget on three Nodes."""
 
-from __future__ import annotations
-
 import time
 
 from kubernetes.addon import DEFAULT_NODES

@@ -1,7 +1,5 @@
 """A host outside the cluster, and a Docker container and a program on it, reach pods."""
 
-from __future__ import annotations
-
 import base64
 import json
 import sys

@@ -1,7 +1,5 @@
 """The add-on's pod on a real cluster: failed updates, its deletion, and the clean-up."""
 
-from __future__ import annotations
-
 import pytest
 
 from kubernetes.addon import ADMISSION_POLICY, DAEMON_SET, MANIFEST, get_condition, is_ready

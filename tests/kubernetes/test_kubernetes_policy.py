@@ -6,8 +6,6 @@ cluster, and its ipBlocks are translated into each of them in turn. It also judg
 flow cache has forwarded under the preceding policies.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import resource

@@ -1,7 +1,5 @@
 """The port guards and the bandwidth limits of a pod also apply to flows in the flow cache."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

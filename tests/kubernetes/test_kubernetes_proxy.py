@@ -1,7 +1,5 @@
 """The add-on reports a kube-proxy that masquerades pods, although the API does not show that."""
 
-from __future__ import annotations
-
 import contextlib
 
 import pytest

@@ -1,7 +1,5 @@
 """A pod reaches a LAN through a subnet route whose gateway is another Node."""
 
-from __future__ import annotations
-
 from netns import office
 from netns.attaching import Site
 from support.matrix import deep_only

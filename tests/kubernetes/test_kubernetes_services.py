@@ -1,7 +1,5 @@
 """meshnet's own services work beside kube-proxy's."""
 
-from __future__ import annotations
-
 from kubernetes.cluster import get_node_address
 from kubernetes.hosts import wait_until
 from kubernetes.workloads import wait_for_response

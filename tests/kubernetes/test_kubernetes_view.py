@@ -1,7 +1,5 @@
 """`kubectl meshnet view` opens the live view, which names the faults of an application."""
 
-from __future__ import annotations
-
 import json
 import re
 import time

@@ -1,7 +1,5 @@
 """The commands of docs/guides/weave-migration.md, on a cluster with a stand-in for Weave Net."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shlex

@@ -1,7 +1,5 @@
 """Generates and captures traffic, with sockets in the network namespaces of pods and hosts."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import socket

@@ -1,7 +1,5 @@
 """Test pods, each with a web server that reports its own name and its client's address."""
 
-from __future__ import annotations
-
 import re
 from ipaddress import ip_address
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The memory footprint of the Debian package's node with 20 peers."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import subprocess
@@ -10,12 +8,14 @@ from pathlib import Path
 import pytest
 
 from support.checkout import Checkout
+from support.matrix import deep_only
 from support.measured_node import run_node_with_peers
 
 PEERS = 20
 MAX_MEMORY_MIB = 50
 
 
+@deep_only
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.skipif(not shutil.which("dpkg-deb"), reason="not on this machine: no dpkg-deb")

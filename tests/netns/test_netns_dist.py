@@ -1,7 +1,5 @@
 """The files that `make deb` and `make dist` build."""
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 import json

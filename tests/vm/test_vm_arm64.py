@@ -1,7 +1,5 @@
 """The package and pip install meshnet on arm64 without a compiler, and two nodes pass traffic."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess
