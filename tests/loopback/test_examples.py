@@ -119,8 +119,8 @@ def test_chat_passes_its_own_tests(tmp_path: Path) -> None:
     ("right", "wrong", "test"),
     [
         (
-            "not await sessions.touch(session) or",
-            "await sessions.put(session, 'ann') or",
+            "not await sessions.touch(session):\n            raise",
+            "await sessions.put(session, 'ann'):\n            raise",
             "after_a_partition",
         ),
         ("await authenticate(session)", "session", "needs_a_session"),

@@ -15,6 +15,7 @@ FILES = (
     "tests/loopback/test_channel_model.py",
     "tests/loopback/test_channels_loopback.py",
     "tests/loopback/test_event_log.py",
+    "tests/loopback/test_expiring_map.py",
     "tests/loopback/test_journal_files.py",
     "tests/loopback/test_library_docs.py",
     "tests/loopback/test_locked_mesh.py",
