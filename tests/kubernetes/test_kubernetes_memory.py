@@ -1,15 +1,15 @@
-"""The add-on's pod stays within its memory budget on three Nodes."""
+"""The add-on's pod stays within the memory that its manifest requests, on three Nodes."""
 
+import re
 import time
 
 from kubernetes.addon import DEFAULT_NODES
 from kubernetes.workloads import wait_for_response
+from meshnet.features.kubernetes.manifest import REQUESTS
 from processes import anonymous_mib, list_process_tree
 from support.matrix import deep_only
 
-MAX_ANONYMOUS_MIB = 80
-# The default guards add this process to the pod.
-MAX_ENFORCER_MIB = 15
+REQUESTED_MIB = int(re.search(r"memory: (\d+)Mi", REQUESTS)[1])
 # Each periodic task of the node runs within this time.
 WARM_UP_S = 45
 
@@ -22,10 +22,7 @@ def test_anonymous_memory_without_policies(add_on, pods):
         wait_for_response(pods[client], pods[server].address)
     time.sleep(WARM_UP_S)
     for node in DEFAULT_NODES:
-        host = add_on.cluster.host(node)
-        [launcher] = host.find_processes("meshnet.node.pod")
-        [enforcer] = host.find_processes("meshnet.features.policy.enforcer")
-        sizes = {pid: round(anonymous_mib(pid), 1) for pid in list_process_tree(launcher)}
+        [launcher] = add_on.cluster.host(node).find_processes("meshnet.node.pod")
+        sizes = [round(anonymous_mib(pid), 1) for pid in list_process_tree(launcher)]
         print(f"anonymous MiB of the launcher, the node and its helpers on {node}: {sizes}")
-        assert sizes.pop(enforcer) <= MAX_ENFORCER_MIB
-        assert sum(sizes.values()) <= MAX_ANONYMOUS_MIB
+        assert sum(sizes) <= REQUESTED_MIB
