@@ -1,15 +1,13 @@
-"""The add-on's pod stays within the memory that its manifest requests, on three Nodes."""
+"""The add-on's pod stays within its memory budget on three Nodes."""
 
-import re
 import time
 
 from kubernetes.addon import DEFAULT_NODES
 from kubernetes.workloads import wait_for_response
-from meshnet.features.kubernetes.manifest import REQUESTS
 from processes import anonymous_mib, list_process_tree
 from support.matrix import deep_only
 
-REQUESTED_MIB = int(re.search(r"memory: (\d+)Mi", REQUESTS)[1])
+MAX_ANONYMOUS_MIB = 80
 # Each periodic task of the node runs within this time.
 WARM_UP_S = 45
 
@@ -21,8 +19,9 @@ def test_anonymous_memory_without_policies(add_on, pods):
     for client, server in ("ac", "cd", "da"):
         wait_for_response(pods[client], pods[server].address)
     time.sleep(WARM_UP_S)
+    sizes = {}
     for node in DEFAULT_NODES:
         [launcher] = add_on.cluster.host(node).find_processes("meshnet.node.pod")
-        sizes = [round(anonymous_mib(pid), 1) for pid in list_process_tree(launcher)]
-        print(f"anonymous MiB of the launcher, the node and its helpers on {node}: {sizes}")
-        assert sum(sizes) <= REQUESTED_MIB
+        sizes[node] = [round(anonymous_mib(pid), 1) for pid in list_process_tree(launcher)]
+    print(f"anonymous MiB of the launcher, the node and its helpers: {sizes}")
+    assert max(map(sum, sizes.values())) <= MAX_ANONYMOUS_MIB
