@@ -11,8 +11,6 @@ from __future__ import annotations
 
 import enum
 
-from meshnet._util.option_names import adapt_options
-
 MAX_MESSAGE_CHARACTERS = 1000
 """The length beyond which the middle of an error message is elided."""
 # Longer than a path or a host name in ordinary use.
@@ -23,6 +21,8 @@ class MeshError(Exception):
     """The base class of all errors that meshnet raises deliberately; any other is a bug."""
 
     def __str__(self) -> str:
+        from meshnet._util.option_names import adapt_options
+
         return adapt_options(super().__str__())
 
 

@@ -74,7 +74,7 @@ def test_importing_a_layer_loads_none_of_its_exports(package: ModuleType) -> Non
     ours = {name for name in loaded if name.startswith("meshnet.")}
     expected = {package.__name__, "meshnet._util", "meshnet._util.exports"}
     if package.__name__ in ("meshnet.ovs", "meshnet.tap"):  # These check that the system is Linux.
-        expected |= {"meshnet._platform", "meshnet.errors", "meshnet._util.option_names"}
+        expected |= {"meshnet._platform", "meshnet.errors"}
     assert ours == expected
 
 
