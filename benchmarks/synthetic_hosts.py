@@ -9,7 +9,7 @@ import contextlib
 import ipaddress
 import os
 import random
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterable
 from itertools import count
 from unittest.mock import patch
 
@@ -128,8 +128,10 @@ async def serve_hosts(size: int, list_containers: ListContainers) -> AsyncIterat
     """Run the library peer, which also donates addresses, with the state of ``size`` hosts."""
     identities = [Identity.of_seed(os.urandom(32)) for _ in range(size)]
 
-    def add_link(description: Description, costs: dict[PeerName, int]) -> dict[bytes, bytes]:
-        return build_record_entries(description, costs | {identities[0].name: LINK_COST})
+    def add_link(
+        description: Description, costs: dict[PeerName, int], tags: Iterable[tuple[str, str]]
+    ) -> dict[bytes, bytes]:
+        return build_record_entries(description, costs | {identities[0].name: LINK_COST}, tags)
 
     with patch.object(local_state, "build_record_entries", add_link):
         async with Mesh(MeshConfig(password=PASSWORD, discovery=False, peer_lease_s=None)) as mesh:
