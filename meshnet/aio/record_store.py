@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Self
 
 from meshnet.crdt.record_map import RecordMap
 from meshnet.errors import LocalProtocolError
-from meshnet.ids import SERVICES, ChannelId
+from meshnet.ids import SERVICES, ChannelId, PeerName
 
 if TYPE_CHECKING:
     from meshnet.aio.channel import Channel
@@ -80,6 +80,17 @@ class RecordStore:
     def get(self, name: str) -> bytes | None:
         """Return one of `records`, without the copy that a snapshot costs at the next change."""
         return self._records.get(name)
+
+    def find_writer(self, name: str) -> PeerName | None:
+        """Return the peer that last set or removed a record, or None after concurrent writes."""
+        channel = self._open_channel
+        entries = channel.value.pack_entries(name).items()
+        writers = [
+            writer
+            for writer, tree in channel._opened.trees.items()
+            if all(tree.get(key) == value for key, value in entries)
+        ]
+        return writers[0] if entries and len(writers) == 1 else None
 
     @property
     def digest(self) -> str:

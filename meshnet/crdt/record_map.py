@@ -198,11 +198,16 @@ class RecordMap(KeyedLattice[KeyChange]):
     def to_entries(self, writer: PeerName, about: Self | None = None) -> dict[bytes, bytes]:
         keys = (self if about is None else about)._versions
         return {
-            author + pack_text(key, MAX_NAME_BYTES): (
-                pack_u64(version.counter) + bytes((version.is_superseded,)) + version.value
-            )
+            author + pack_text(key, MAX_NAME_BYTES): _pack_version(version)
             for key, author, version in self._iter_versions(keys)
             if version.is_superseded or _is_name_of(author, writer)
+        }
+
+    def pack_entries(self, key: str) -> dict[bytes, bytes]:
+        """Return the merged entries of ``key``. Its latest writer's fragment has all of them."""
+        return {
+            author + pack_text(key, MAX_NAME_BYTES): _pack_version(version)
+            for _, author, version in self._iter_versions((key,))
         }
 
     def join_entry(self, writer: PeerName, key: bytes, value: bytes | None) -> None:
@@ -223,6 +228,10 @@ def pack_marker_key(name: str) -> bytes:
 def _is_name_of(author: PeerName, writer: PeerName) -> bool:
     """Return True if ``author`` is the name of ``writer``, or one of its aliases."""
     return author[:_ALIAS_PREFIX_BYTES] == writer[:_ALIAS_PREFIX_BYTES]
+
+
+def _pack_version(version: _Version) -> bytes:
+    return pack_u64(version.counter) + bytes((version.is_superseded,)) + version.value
 
 
 def _parse_version(raw: bytes, *, is_own: bool) -> _Version:
