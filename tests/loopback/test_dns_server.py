@@ -129,6 +129,16 @@ def test_connections_queue_while_the_server_is_stalled(tmp_path):
             stack.enter_context(socket.create_connection(("127.0.0.1", server.port), 5))
 
 
+@deep_only
+@pytest.mark.slow
+def test_stopped_server_is_replaced_and_reported(tmp_path):
+    with running(tmp_path) as server:
+        send_query(server, "x.mesh.internal")
+        os.kill(server.report()["pid"], signal.SIGSTOP)
+        wait_until(lambda: "process-ends" in server.troubles(), 30, "the trouble")
+        assert send_query(server, "x.mesh.internal").rcode() == dns.rcode.NXDOMAIN
+
+
 @pytest.mark.slow
 def test_no_dns_disables_the_listener_and_adding_names(tmp_path):
     with running(tmp_path, "--no-dns") as server:

@@ -7,6 +7,7 @@ import signal
 import socket
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Coroutine
 from functools import partial
 from pathlib import Path
@@ -15,7 +16,7 @@ from typing import Any
 import pytest
 import uvloop
 
-from meshnet.aio.process import child, supervisor
+from meshnet.aio.process import child, heartbeat, supervisor
 from meshnet.aio.process.helper import HelperProcess
 from meshnet.errors import ConfigError, LocalProtocolError
 from support import polling
@@ -274,5 +275,27 @@ def test_helper_runs_in_its_own_process_group(run: Run) -> None:
     async def scenario() -> None:
         async with HelperProcess(["sleep", "1000"], name="tester") as helper:
             assert os.getpgid(helper.report()["pid"]) != os.getpgrp()
+
+    run(scenario())
+
+
+def test_helper_is_replaced_and_reported_only_once_its_heartbeats_cease(
+    run: Run, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(heartbeat, "INTERVAL_S", 0.1)
+    beat = f"while echo {heartbeat.HEARTBEAT.decode()}; do echo up; sleep 0.05; done"
+
+    async def scenario() -> None:
+        async with shell(beat) as beating, shell("exec sleep 60") as silent:
+            await until(lambda: get_output(caplog))
+            time.sleep(0.6)  # noqa: ASYNC251 - a stall of the node is not the helper's fault
+            await asyncio.sleep(0.05)
+            assert beating.report()["starts"] == 1
+            assert not beating.troubles()
+            os.killpg(beating.report()["pid"], signal.SIGSTOP)
+            await until(lambda: beating.report()["starts"] == 2)
+            assert [each.id for each in beating.troubles()] == ["process-ends"]
+            assert silent.report()["starts"] == 1
+            assert set(get_output(caplog)) == {"up"}
 
     run(scenario())

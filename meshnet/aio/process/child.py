@@ -9,10 +9,11 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import IO
 
 from meshnet.aio import clock
+from meshnet.aio.process import heartbeat
 from meshnet.core.token_buckets import TokenBuckets
 
 # With PR_SET_PDEATHSIG (prctl(2)), the kernel kills the child when the thread that started it
@@ -80,7 +81,13 @@ class ChildProcess(subprocess.Popen[bytes]):
             process_group=0,
         )
         assert self.stdout is not None, "stdout is a pipe"
-        self._output = _OutputLogger(name, self.stdout)
+        self.is_unresponsive = False
+        """True if the child was killed because its heartbeats had ceased."""
+        self._output = _OutputLogger(name, self.stdout, self._kill_unresponsive)
+
+    def _kill_unresponsive(self) -> None:
+        self.is_unresponsive = True
+        self.kill()
 
     def send_signal(self, sig: int) -> None:
         """Signal the child's whole process group, unless the child has been reaped."""
@@ -94,10 +101,15 @@ class ChildProcess(subprocess.Popen[bytes]):
 
 
 class _OutputLogger:
-    """Forwards a child's output to the log, line by line and rate-limited."""
+    """Forwards a child's output to the log, line by line and rate-limited.
 
-    def __init__(self, name: str, pipe: IO[bytes]) -> None:
+    It calls ``on_silence`` if a child that has sent a heartbeat writes nothing for too long.
+    """
+
+    def __init__(self, name: str, pipe: IO[bytes], on_silence: Callable[[], None]) -> None:
         self._name = name
+        self._on_silence = on_silence
+        self._watchdog: asyncio.TimerHandle | None = None
         self._pipe = pipe
         self._partial_line = b""
         self._last = ""
@@ -125,6 +137,8 @@ class _OutputLogger:
         except BlockingIOError:
             return False
         *lines, self._partial_line = (self._partial_line + data).split(b"\n")
+        if self._watchdog is not None or heartbeat.HEARTBEAT in lines:
+            self._arm_watchdog(missed=0)
         if len(self._partial_line) > MAX_LINE_BYTES:
             lines.append(self._partial_line)
             self._partial_line = b""
@@ -138,6 +152,17 @@ class _OutputLogger:
             self._close_pipe()
         return bool(data)
 
+    def _arm_watchdog(self, missed: int) -> None:
+        """Count intervals instead of elapsed time, so that a stall of this process counts once."""
+        if self._watchdog is not None:
+            self._watchdog.cancel()
+        if missed >= heartbeat.MAX_MISSED:
+            self._on_silence()
+        else:
+            self._watchdog = self._loop.call_later(
+                heartbeat.INTERVAL_S, self._arm_watchdog, missed + 1
+            )
+
     def _pause_reading(self) -> None:
         if self._pause is None:
             self._loop.remove_reader(self._pipe.fileno())
@@ -149,15 +174,15 @@ class _OutputLogger:
 
     def _close_pipe(self) -> None:
         self._write(self._partial_line)
-        if self._pause is not None:
-            self._pause.cancel()
+        for timer in filter(None, (self._pause, self._watchdog)):
+            timer.cancel()
         self._loop.remove_reader(self._pipe.fileno())
         self._pipe.close()
 
     def _write(self, line: bytes) -> bool:
         """Log one line of a child process's output. Return False if it was rate-limited."""
         text = _decode_line(line)
-        if not text:
+        if not text or line == heartbeat.HEARTBEAT:
             return True
         self._last = text
         if not self._bucket.take(self._name, 1.0, clock.now()):

@@ -68,6 +68,7 @@ class Supervisor:
         self._since = clock.now()
         self._reason = self._last_exit = ""
         self._retries = 0
+        self._was_unresponsive = False
         self._timer: asyncio.TimerHandle | None = None
         self._is_stopping = False
         self._exited = asyncio.Event()
@@ -87,11 +88,13 @@ class Supervisor:
         }
 
     def troubles(self) -> list[Trouble]:
-        """Return a ``process-ends`` health warning if the supervised process is crash-looping."""
+        """Return a ``process-ends`` health warning if the process crash-loops, or has hung."""
         is_stable = self._process is not None and clock.now() - self._since >= STABLE_AFTER_S
-        if is_stable or self._retries < CRASH_LOOP_THRESHOLD:
+        is_looping = self._retries >= CRASH_LOOP_THRESHOLD
+        if is_stable or not (is_looping or self._was_unresponsive):
             return []
-        text = f"{self.name} is crash-looping: {self._reason or self._last_exit}"
+        state = "is crash-looping" if is_looping else "was replaced"
+        text = f"{self.name} {state}: {self._reason or self._last_exit}"
         advice = "Check the node's log for the cause. The node keeps restarting it, with backoff."
         return [Trouble("process-ends", text, self.name, advice)]
 
@@ -144,6 +147,9 @@ class Supervisor:
         process.kill()  # Kill its remaining children, which could obstruct the next instance.
         status = _describe_exit(process.wait())
         last_line = process.last_line() if isinstance(process, ChildProcess) else ""
+        self._was_unresponsive = isinstance(process, ChildProcess) and process.is_unresponsive
+        if self._was_unresponsive:
+            status = "it was unresponsive"
         if now - self._since >= STABLE_AFTER_S:
             self._retries = 0
         self._process = None

@@ -21,6 +21,7 @@ from typing import Any, NoReturn
 
 import uvloop
 
+from meshnet.aio.process.heartbeat import send_heartbeats
 from meshnet.client import Client
 from meshnet.errors import ApiError
 from meshnet.features.dns import DEFAULT_DOMAIN, PORT, WELL_KNOWN_ADDRESS
@@ -152,7 +153,7 @@ class ServerProcess:
             loop.call_soon_threadsafe(self._receive, name, value)
 
         threading.Thread(target=_watch_changes, args=(receive,), daemon=True).start()
-        await asyncio.gather(self._local_clients.run(), self._serve())
+        await asyncio.gather(send_heartbeats(), self._local_clients.run(), self._serve())
 
     async def _serve(self) -> None:
         # Queries queue in the kernel until the index is loaded, which avoids a false NXDOMAIN.

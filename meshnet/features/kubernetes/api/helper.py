@@ -23,6 +23,7 @@ from http import HTTPStatus
 from pathlib import Path
 from typing import Any, NoReturn
 
+from meshnet.aio.process.heartbeat import send_heartbeat
 from meshnet.errors import MeshError
 from meshnet.features.kubernetes.api import messages, records, services
 from meshnet.features.kubernetes.api.client import KubernetesApi
@@ -235,6 +236,7 @@ def _reflect(reflector: Reflector[Any], retry: threading.Event) -> NoReturn:
 def _flush_counters(forwarders: list[_Forwarder[Any]]) -> NoReturn:
     while True:
         time.sleep(_COUNTER_INTERVAL_S)
+        send_heartbeat()
         for forwarder in forwarders:
             forwarder.flush_status()
 

@@ -17,6 +17,8 @@ from pathlib import Path
 
 import uvloop
 
+from meshnet.aio.process.heartbeat import send_heartbeats
+from meshnet.aio.tasks import wait_first
 from meshnet.client import Client
 from meshnet.errors import ApiError
 from meshnet.features.view.auth import is_valid_token
@@ -223,7 +225,7 @@ def serve(listener: socket.socket, token: str, client: Client, names: Collection
         for number in (signal.SIGINT, signal.SIGTERM):
             asyncio.get_running_loop().add_signal_handler(number, stop_requested.set)
         await server.start(listener)
-        await stop_requested.wait()
+        await wait_first(stop_requested.wait(), send_heartbeats())
         await server.stop()
         await web.stop()
 
