@@ -71,7 +71,7 @@ check-fresh: ## Run the README's commands on the committed tree in a bare Debian
 	@tools/check-fresh.sh
 
 bench: ## Run all benchmarks, including the long ones, and fail if one misses a target (root; takes hours)
-	@tools/bootstrap.sh test
+	@tools/bootstrap.sh bench
 	@tools/deps.sh deep
 	@tools/engines.sh bench
 	@.venv/bin/pytest benchmarks/ -m 'long or not long' --runxfail

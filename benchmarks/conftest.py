@@ -11,6 +11,10 @@ from support.engines import add_unpacked_to_environment
 add_unpacked_to_environment()
 
 
+def pytest_addoption(parser):
+    parser.addoption("--turns", type=int, help="the turns of each system in test_library.py")
+
+
 def pytest_collection_modifyitems(session, config, items):
     """Deselect each long benchmark, unless ``-m`` names the marker or an argument its file."""
     if "long" in config.option.markexpr:

@@ -1,5 +1,6 @@
 """Reads the resource usage of running processes."""
 
+import contextlib
 import os
 import time
 from pathlib import Path
@@ -19,6 +20,15 @@ def cpu_with_children_s(pid: int) -> float:
     """Return the CPU time of a process, including that of the children that it has reaped."""
     fields = _read(pid, "stat").rpartition(")")[2].split()
     return sum(map(int, fields[11:15])) / _TICKS_PER_S
+
+
+def is_runnable(pid: int) -> bool:
+    """Return True if a thread of the process is running, or waits for a core or for the disk."""
+    for thread in Path(f"/proc/{pid}/task").iterdir():
+        with contextlib.suppress(OSError):  # The thread has exited.
+            if _read(pid, f"task/{thread.name}/stat").rpartition(")")[2].split()[0] in "RD":
+                return True
+    return False
 
 
 def rss_mib(pid: int) -> float:

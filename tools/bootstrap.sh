@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Creates .venv with an editable install of this project: tools/bootstrap.sh demo|test|fuzz
+# Creates .venv with an editable install of this project: tools/bootstrap.sh demo|test|fuzz|bench
 #
 # It is idempotent: stamp files in .venv record which extras were installed from which pyproject.toml.
 
@@ -11,15 +11,15 @@ venv=$repo/.venv
 case ${1:-} in
   demo) what=. ;;
   test) what='.[dev]' ;;
-  fuzz) what='.[dev,fuzz]' ;;
-  *) die 'usage: tools/bootstrap.sh demo|test|fuzz' ;;
+  fuzz | bench) what=".[dev,$1]" ;;
+  *) die 'usage: tools/bootstrap.sh demo|test|fuzz|bench' ;;
 esac
 
 version=$("$PYTHON" -c 'import sys; print("%d.%d" % sys.version_info[:2])' 2>/dev/null) || true
 printf '%s\n' "$python_version" "$version" | sort --check=quiet --version-sort ||
   die "needs Python $python_version: run 'uv python install $python_version', or pass an installed one as PYTHON=PATH"
 
-tools/deps.sh "${1/fuzz/test}"
+if [ "$1" = demo ]; then tools/deps.sh demo; else tools/deps.sh test; fi
 
 # A virtualenv contains absolute paths, so recreate it if it was moved or created by another Python.
 made_by="$repo $version $("$PYTHON" -c 'import sys; print(sys.base_prefix)')"
@@ -49,8 +49,8 @@ if ! wait "$pip"; then
   die 'pip could not install meshnet'
 fi
 
-# The test extras include the demo's packages, and the fuzz extras include the test extras.
+# The test extras include the demo's packages, and the other extras include the test extras.
 echo "$hash" >"$venv/.installed-$1"
 [ "$1" = demo ] || echo "$hash" >"$venv/.installed-demo"
-[ "$1" != fuzz ] || echo "$hash" >"$venv/.installed-test"
+[ "$1" = demo ] || echo "$hash" >"$venv/.installed-test"
 say "installed in $SECONDS s"

@@ -4,7 +4,8 @@
 #   system  also systemd-resolved, dockerd, podman, the CNI plugins, busybox, Compose, ufw and firewalld
 #   deep    also User-Mode Linux, keepalived, Avahi, the Kubernetes test clusters and actionlint (tools/kubernetes.sh),
 #           Debian's nft and newest Docker (tools/vm.sh), and conda-forge's Compose
-#   bench   also Debian 12's kernel, HAProxy, wrk, nginx, redis, PostgreSQL, and the tunnels that benchmarks/compare.py compares
+#   bench   also Debian 12's kernel, HAProxy, wrk, nginx, redis, PostgreSQL, the tunnels that benchmarks/compare.py compares,
+#           and Debian's newest NATS and Valkey (tools/vm.sh)
 # tests/support/engines.py finds them there. Nothing is installed, so the host's services are not affected. A program that
 # the host already has is not unpacked.
 
@@ -145,6 +146,7 @@ fi
 [ "$1" != deep ] || exit 0
 
 ! is_root || tools/vm.sh kernel-bookworm || say "could not prepare Debian's kernel; its benchmarks are skipped" >&2
+tools/vm.sh {nats,valkey}-forky || say "could not prepare NATS and Valkey; their benchmarks are skipped" >&2
 get haproxy haproxy
 get wrk wrk
 get nginx nginx

@@ -2,6 +2,7 @@
 # Prepares parts of Debian's releases in .venv/engines/vm: tools/vm.sh PART...
 #   kernel-SUITE[-ARCHITECTURE]  the kernel, its modules, and an initramfs that mounts the root file system by 9p
 #   nft-SUITE                    nft with its libraries
+#   nats-SUITE, valkey-SUITE     nats-server or valkey-server with its libraries
 #   docker-SUITE                 dockerd, its client and containerd, which run with this host's libraries and runc
 # tests/vm/machine.py boots the kernels. A part appears only when it is complete, and a part that exists is kept.
 
@@ -82,23 +83,31 @@ END
   rm -rf "$work"/{kernel,busybox,initramfs}
 }
 
-# build_nft SUITE: the program bin/nft runs that release's nft with that release's C library.
-build_nft() {
-  local libraries
+# build_program SUITE PROGRAM PACKAGE...: the script bin/PROGRAM runs that release's program with that release's C library.
+build_program() {
+  local program=$2 libraries
   use_suite "$1" "$(dpkg --print-architecture)"
-  libraries=$(apt-get "${apt_options[@]}" -s install --no-install-recommends nftables | awk '/^Inst lib/ { print $2 }')
+  shift 2
+  libraries=$(apt-get "${apt_options[@]}" -s install --no-install-recommends "$1" | awk '/^Inst (lib|zlib)/ { print $2 }')
   # shellcheck disable=SC2086  # word splitting is intended
-  unpack "$root/root" nftables $libraries
-  install -D /dev/stdin "$root/bin/nft" <<'END'
+  unpack "$root/root" "$@" $libraries
+  install -D /dev/stdin "$root/bin/$program" <<'END'
 #!/bin/sh
 root=${0%/*}/../root libraries=
 for directory in "$root"/usr/lib/*-linux-gnu "$root"/lib/*-linux-gnu; do
   libraries=$libraries$directory:
   for file in "$directory"/ld-linux*; do [ ! -e "$file" ] || loader=$file; done
 done
-exec "$loader" --library-path "${libraries%:}" "$root/usr/sbin/nft" "$@"
+program=$root/usr/sbin/${0##*/}
+[ -e "$program" ] || program=$root/usr/bin/${0##*/}
+exec "$loader" --library-path "${libraries%:}" "$program" "$@"
 END
 }
+
+build_nft() { build_program "$1" nft nftables; }
+build_nats() { build_program "$1" nats-server nats-server; }
+# valkey-server is a link to a program in valkey-tools.
+build_valkey() { build_program "$1" valkey-server valkey-tools valkey-server; }
 
 # build_docker SUITE
 build_docker() {
@@ -110,8 +119,8 @@ build_docker() {
 }
 
 for part; do
-  [[ $part =~ ^(kernel|nft|docker)-([a-z]+)(-([a-z0-9]+))?$ ]] ||
-    die 'usage: tools/vm.sh kernel-SUITE[-ARCHITECTURE]|nft-SUITE|docker-SUITE...'
+  [[ $part =~ ^(kernel|nft|nats|valkey|docker)-([a-z]+)(-([a-z0-9]+))?$ ]] ||
+    die 'usage: tools/vm.sh kernel-SUITE[-ARCHITECTURE]|nft-SUITE|nats-SUITE|valkey-SUITE|docker-SUITE...'
   [ ! -e "$parts/$part" ] || continue
   say "unpacking Debian's $part into .venv/engines/vm"
   "build_${BASH_REMATCH[1]}" "${BASH_REMATCH[2]}" "${BASH_REMATCH[4]:-amd64}"

@@ -1,0 +1,1 @@
+"""The clients, processes and workloads of test_library.py."""
