@@ -48,7 +48,7 @@ class Row(NamedTuple):
     metric: str
     reference: System | None
     limit: float | None
-    """A multiple of the reference's result, or without a reference, a value in the metric's unit."""
+    """A multiple of the reference's result, or else a value in the metric's unit."""
 
 
 def compare_calls(systems, method, count, concurrency=1, receivers=1):
