@@ -63,6 +63,7 @@ class SimulatedMesh(Mesh):
         self._runtime = Runtime(host.engine, None, ("", 0), self.sync_timeout_s, self._on_event)
         self._runtime.driver = SimpleNamespace(
             drain=self._drain_host,
+            drain_messages=self._drain_host,
             wait_idle=lambda: asyncio.sleep(0),
             failure=asyncio.Future(),
             fast_path_io=None,
