@@ -6,6 +6,8 @@ import struct
 from typing import NamedTuple
 
 MAC_BYTES = 6
+PROBE_MAC = bytes.fromhex("026d65736800")
+"""The source of the probes with which a node tests its own host. No peer may send from it."""
 VIP_MAC = bytes.fromhex("026d65736801")
 """The MAC address of every service's VIP. No interface has it, and no peer floods frames to it."""
 

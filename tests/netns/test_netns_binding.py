@@ -1,17 +1,28 @@
 """In a locked mesh with a policy, a member that lies cannot use the addresses of another host."""
 
 import os
+import socket
+import struct
 import tempfile
 from functools import partial
 from pathlib import Path
 
 import pytest
 
+from meshnet.linux.firewall.probes import PROBE_MAC
 from netns.attaching import Site
 from netns.balancing import create_service
 from netns.containers import BRIDGE
 from netns.deployment import Conversations, take_over
-from netns.forged_frames import INTERFACE, MARKER_BYTES, PORT, build_udp, read_identity
+from netns.forged_frames import (
+    INTERFACE,
+    MARKER_BYTES,
+    PORT,
+    build_packet,
+    build_udp,
+    pack_address,
+    read_identity,
+)
 from netns.impersonation import (
     AUDITED_POLICY,
     POLICY,
@@ -21,12 +32,13 @@ from netns.impersonation import (
 from netns.policies import attach_labelled, wait_in_force
 from netns.probes import TIMEOUT_S, Prober, list_probes
 from netns.services import Backend
-from netns.tools import Capture, assert_succeeds, raw_socket, udp_socket, wait_until
+from netns.tools import Capture, assert_succeeds, in_namespace, raw_socket, udp_socket, wait_until
 from support.matrix import deep_only
 from support.samples import BROADCAST
 
 # IPAM does not own these addresses, so only seniority can decide a dispute.
 STATIC = "192.168.77.5/24", "fd77::5/64"
+VRRP = 112
 CONFIGURATIONS = [
     pytest.param(("vxlan",), id="vxlan"),
     pytest.param(("user",), id="user", marks=deep_only),
@@ -69,6 +81,22 @@ def wait_for_dispute(host, *, is_present=True):
     return wait_until(find, TIMEOUT_S, "the dispute")
 
 
+def test_diagnosis_checks_the_firewall_and_accuses_nobody(lab):
+    """This test runs first, because a diagnosis reports the others' forgeries for a minute."""
+    host = lab.app.namespace
+    chain = "chain forward { type filter hook forward priority 0; tcp dport 8080 drop; }"
+    assert_succeeds(host.run("nft", f"table inet other {{ {chain}; }}"))
+    try:
+        for address in lab.victim.ipv4, f"[{lab.victim.ipv6}]":
+            for port, status in (PORT, "ok"), (8080, "failed"):
+                ends = {"source": "bystander", "destination": f"{address}:{port}"}
+                rows = lab.app.call_api("GET", "diagnose", **ends)["checks"]
+                found = {row["check"]: row["status"] for row in rows}
+                assert (found["policy"], found["firewall"]) == ("ok", status), rows
+    finally:
+        assert_succeeds(host.run("nft", "delete table inet other"))
+
+
 def test_forged_frames_arrive_only_while_no_policy_is_enforced(lab):
     build = partial(build_impersonating_frames, lab.sender, lab.target, lab.victim)
     lab.apply(AUDITED_POLICY)
@@ -77,6 +105,41 @@ def test_forged_frames_arrive_only_while_no_policy_is_enforced(lab):
     finally:
         lab.apply(POLICY)
     assert lab.list_arrivals(build) == set()
+
+
+def test_mac_address_of_the_probes_is_refused_from_another_host(lab):
+    def build(marker):
+        return {
+            source: lab.target.mac + PROBE_MAC + build_udp(source, destination, marker)
+            for each in (lab.victim, lab.sender._replace(ipv4="192.168.88.9", ipv6="fd88::9"))
+            for source, destination in ((each.ipv4, lab.target.ipv4), (each.ipv6, lab.target.ipv6))
+        }
+
+    assert not lab.list_arrivals(build)
+
+
+def test_virtual_router_may_send_only_vrrp_advertisements_from_a_bound_address(lab):
+    def build(marker):
+        frames = {}
+        for source, target, group, group_mac, virtual_mac in (
+            (lab.victim.ipv4, lab.target.ipv4, "224.0.0.18", "01005e000012", "00005e000133"),
+            (lab.victim.ipv6, lab.target.ipv6, "ff02::12", "333300000012", "00005e000233"),
+        ):
+            flooded = bytes.fromhex(group_mac + virtual_mac)
+            unicast, body = lab.target.mac + flooded[6:], bytes(8) + marker
+            frames |= {
+                group: flooded + build_packet(source, group, VRRP, body, has_options=False),
+                f"UDP to {group}": flooded + build_udp(source, group, marker),
+                f"VRRP to {target}": flooded + build_packet(source, target, VRRP, body, False),
+                f"UDP to {target}": unicast + build_udp(source, target, marker),
+            }
+        return frames
+
+    with udp_socket(lab.bystander, "::") as member:
+        index = in_namespace(lab.bystander, partial(socket.if_nametoindex, INTERFACE))
+        request = pack_address("ff02::12") + struct.pack("I", index)
+        member.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_JOIN_GROUP, request)
+        assert lab.list_arrivals(build) == {"224.0.0.18", "ff02::12"}
 
 
 def test_frames_with_the_addresses_of_the_receivers_own_containers_are_dropped(lab):

@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from meshnet.core.switch.ethernet import HEADER_BYTES, MAC_BYTES, max_frame_bytes
 from meshnet.core.switch.mac_owners import UNKNOWN_OWNER, MacOwners
 from meshnet.ids import PeerName
-from meshnet.wire.packets import fits_min_ipv6_mtu
+from meshnet.wire.packets import PROBE_MAC, fits_min_ipv6_mtu
 
 # The ageing time of Linux bridges (br_private.h).
 MAC_AGE_S = 300.0
@@ -106,9 +106,10 @@ class Switch:
     def is_spoofed(self, mac: bytes, peer: PeerName) -> bool:
         """Return True if ``peer`` may not send from ``mac`` because another peer owns it.
 
-        After a move, this holds until the new peer has announced the address.
+        After a move, this holds until the new peer has announced the address. `PROBE_MAC` is always
+        this peer's, because the address bindings let it send from any IP address.
         """
-        return self.owners.get(mac, peer) != peer
+        return self.owners.get(mac, peer) != peer or mac == PROBE_MAC
 
     def lookup(self, mac: bytes, now: float) -> PeerName | Verdict:
         """Return the peer that has ``mac``, `LOCAL`, or `FLOOD` if the address is unknown."""

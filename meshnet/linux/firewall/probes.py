@@ -19,6 +19,7 @@ from ipaddress import IPv4Address, IPv4Network
 from meshnet.ids import Address, Interface, Network
 from meshnet.linux.firewall.tables import IP_FAMILIES, Table, build_table_id
 from meshnet.values import Value
+from meshnet.wire.packets import PROBE_MAC as PROBE_MAC
 from meshnet.wire.packets import build_ip_packet, build_pseudo_header, insert_checksum
 
 COUNTER_TABLE = "probe"
@@ -30,8 +31,6 @@ STAGES = {"early": -1000, "late": 1000}
 # The policy's base chains have the priorities -10 and -9.
 _AFTER_POLICY = -8
 
-PROBE_MAC = bytes.fromhex("026d65736800")
-"""The source of all probes, a locally administered address."""
 # No port has this address, so the bridge floods frames to it.
 _UNKNOWN_MAC = bytes.fromhex("026d65736801")
 _SOURCE_PORT, _BRIDGED_PORT, _EGRESS_PORT = 61783, 50000, 443

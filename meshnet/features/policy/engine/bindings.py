@@ -19,7 +19,7 @@ from meshnet.features.policy.engine.rules import LOG_OPTIONS, build_drop_chains,
 from meshnet.features.policy.model import Workload
 from meshnet.linux.firewall.incremental.model import SetType, TableModel
 from meshnet.linux.firewall.tables import IP_FAMILIES, POLICY, build_table_id, pack_ifname
-from meshnet.wire.packets import MAC_BYTES
+from meshnet.wire.packets import MAC_BYTES, PROBE_MAC
 
 DROP_REASONS = ("impersonated", "diverted")
 """Why the rules drop a frame: for its sender's address, or for its receiver's."""
@@ -74,6 +74,9 @@ chain to_bound{v} {{
 # For the same reason, a broadcast must not have a bound destination. Linux obeys the first option
 # of each type (ndisc_parse_options), and a router solicitation's option also updates its cache.
 #
+# A VRRP router advertises from its own IP address and the virtual MAC address (RFC 9568 section
+# 7.2), over IPv4 optionally with AH. The source of multicast is outside the guarantee.
+#
 # Linux strips any number of tags with VLAN 0, behind which the rules would not see the packet.
 _CHAINS = f"""
 {build_drop_chains(DROP_REASONS)}
@@ -98,12 +101,14 @@ chain solicitation {{
 }}
 chain from_overlay4 {{
   meta protocol ip ip saddr != @bound4 accept
+  meta protocol ip ip daddr 224.0.0.18 ip protocol {{ 51, 112 }} accept
   meta protocol ip meta pkttype broadcast ip daddr @bound4 goto {IMPERSONATED}
   goto from_bound4
 }}
 chain from_overlay6 {{
   meta protocol ip6 icmpv6 type nd-neighbor-advert @th,64,128 @nd_bound goto advertisement
   meta protocol ip6 ip6 saddr != @bound6 accept
+  meta protocol ip6 ip6 daddr ff02::12 ip6 nexthdr 112 accept
   meta protocol ip6 icmpv6 type nd-neighbor-solicit ip6 length != 24 goto solicitation
   meta protocol ip6 icmpv6 type nd-router-solicit goto {IMPERSONATED}
   goto from_bound6
@@ -113,6 +118,7 @@ chain double_tagged {{
   @nh,0,16 & 0xfff == 0 goto {IMPERSONATED}
 }}
 chain from_overlay {{
+  ether saddr {PROBE_MAC.hex(":")} goto from_probe
   meta protocol ip goto from_overlay4
   meta protocol ip6 goto from_overlay6
   meta protocol arp arp saddr ip @bound4 goto arp_claim
@@ -132,6 +138,14 @@ _BRIDGE_SKELETON = _CHAINS + guards.build_skeleton(
     from_tunnel="meta protocol ip ip saddr . ether saddr @pairs4",
     to_tunnel="meta protocol ip ip daddr . ether daddr @pairs4",
 )
+# The node's probes pose as containers. It writes them to its TAP device, on which its switch passes
+# no peer's frame from that address. A fast path's device bypasses the switch.
+_PROBE_CHAIN = f"""
+chain from_probe {{{{
+  iifname "{{tap}}" accept
+  goto {IMPERSONATED}
+}}}}
+"""
 # The egress hook needs Linux 5.16. Without it, only the rules for ARP and ND prevent a diversion.
 _DEVICE_CHAIN = """
 chain ingress {{
@@ -154,7 +168,7 @@ class Bindings:
 
     def __init__(self, interface: str, guards_table: TableModel, workloads: WorkloadIndex) -> None:
         self.devices: tuple[str, ...] = ()
-        """The devices that lead to other hosts. They take effect with `compile`."""
+        """The devices that lead to other hosts, TAP first. They take effect with `compile`."""
         self.device_table = TableModel(build_table_id("netdev", POLICY, interface), {})
         self.table: TableModel | None = None
         """The table that has the rules, if any."""
@@ -185,8 +199,11 @@ class Bindings:
             self._stop()
             return
         table = self.table or self._start()
+        probe_chain = _PROBE_CHAIN.format(tap=self.devices[0])
         if table is self._guards_table:
-            table.skeleton = _BRIDGE_SKELETON
+            table.skeleton = _BRIDGE_SKELETON + probe_chain
+        else:
+            table.skeleton = _CHAINS + probe_chain + _DEVICE_CHAIN.format(device=self._interface)
         selected = (each for selector in exempt for each in self._workloads.select(selector))
         routers = {each.mac for each in selected if each.mac}
         _change(table.remove_element, _list_router_elements(self._routers - routers))
@@ -196,7 +213,6 @@ class Bindings:
     def _start(self) -> TableModel:
         if self.devices == (self._interface,):
             self.table = self.device_table
-            self.table.skeleton = _CHAINS + _DEVICE_CHAIN.format(device=self._interface)
         else:
             self.table, self._ports = self._guards_table, self.devices
         for name, type_ in _SETS.items():

@@ -12,6 +12,7 @@ from meshnet.core.switch.switch import (
     Switch,
     Verdict,
 )
+from meshnet.wire.packets import PROBE_MAC
 from support.samples import ALICE, BOB, BROADCAST, ethernet, mac
 
 OURS, OTHERS, MOVING = mac(1), mac(2), mac(3)
@@ -216,3 +217,10 @@ def test_move_history_is_limited(switch: Switch, monkeypatch: pytest.MonkeyPatch
             switch.from_peer(ethernet(BROADCAST, mac(number)), peer, 0.0)
     assert switch.moves == 10
     assert len(switch._move_history) == 3
+
+
+def test_no_peer_may_send_from_the_address_of_the_firewall_probes(switch: Switch) -> None:
+    switch.owners.reachable = {ALICE.name}
+    switch.owners.announce(PROBE_MAC, ALICE.name, 0)
+    for peer in ALICE, BOB:
+        assert switch.from_peer(ethernet(OURS, PROBE_MAC), peer.name, 0.0) is Verdict.GUARDED
