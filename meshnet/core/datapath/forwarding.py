@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from itertools import groupby
 
 from meshnet.core.counters import Counters
@@ -15,10 +15,15 @@ from meshnet.core.datapath.tx import Transmitter
 from meshnet.core.local_health import LocalHealth
 from meshnet.core.multicast.snooper import Snooper
 from meshnet.core.switch.address_conflicts import ClaimTable
-from meshnet.core.switch.announce import ALL_PEERS, Announcer, build_rarp_announcement
+from meshnet.core.switch.announce import (
+    ALL_PEERS,
+    Announcer,
+    build_address_probe,
+    build_rarp_announcement,
+)
 from meshnet.core.switch.arp_proxy import ArpProxy, Neighbours
 from meshnet.core.switch.conflict_detector import ConflictDetector
-from meshnet.core.switch.ethernet import MAC_BYTES
+from meshnet.core.switch.ethernet import BROADCAST, MAC_BYTES
 from meshnet.core.switch.quarantine import Quarantine
 from meshnet.core.switch.storm import StormControl
 from meshnet.core.switch.switch import Switch, Verdict
@@ -426,6 +431,13 @@ class Forwarder:
                 self._transmitter.send_frame((session,), frame, now)
             elif self._sessions.on_demand:
                 self._sessions.requested.setdefault(peer, now)  # For the next round.
+
+    def probe_local_macs(self, macs: Container[bytes]) -> None:
+        """Make each of ``macs`` that is still on the local segment send a frame."""
+        # The bridge would send a unicast frame towards the address's new owner.
+        for address in self.claims.find_local_claims(macs).values():
+            probe = build_address_probe(address, self.conflicts.probe_mac, to=BROADCAST)
+            self._frames.append(probe)
 
     def _defend_addresses(self, now: float) -> None:
         """Correct the neighbour caches that still map this host's addresses to a former holder."""

@@ -26,6 +26,7 @@ from meshnet.core.switch.duplicate_macs import DuplicateMacs
 from meshnet.core.switch.ethernet import MAC_BYTES
 from meshnet.core.switch.mac_owners import MACS, MacOwners, pack_moves, parse_moves
 from meshnet.core.switch.switch import FLAPPING_MOVES, FLAPPING_WINDOW_S
+from meshnet.core.timers import earliest
 from meshnet.errors import DropReason
 from meshnet.events import ContentIgnored
 from meshnet.ids import PeerName
@@ -170,6 +171,8 @@ class MacTable:
         if self._remote.is_behind:
             for mac in self._remote.catch_up(READ_BATCH_SIZE):
                 self._resolve_conflict(mac)
+                if mac in self._lost:
+                    self.duplicates.record_loss(mac, now)
             self._forwarder.release_quarantined(now)
             self._record_moves(now)
         if now >= self._reclaim_at:
@@ -177,6 +180,8 @@ class MacTable:
         if now >= self._publish_at:
             self._publish(now)
             self._record_moves(now)
+        if lost := self.duplicates.probe_timers.pop_due(now):
+            self._forwarder.probe_local_macs(set(lost))
 
     def _record_moves(self, now: float) -> None:
         while self._owners.moved:
@@ -189,7 +194,8 @@ class MacTable:
         if self._remote.is_behind:
             return now
         deadline = min(self._publish_at, self._reclaim_at)
-        return deadline if deadline < math.inf else None
+        probe_at = self.duplicates.probe_timers.next_deadline()
+        return earliest(deadline if deadline < math.inf else None, probe_at)
 
     @property
     def _publish_at(self) -> float:

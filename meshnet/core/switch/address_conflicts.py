@@ -8,7 +8,7 @@ are rare. The table is never used to answer requests, because it can be stale or
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from ipaddress import ip_address
 from itertools import takewhile
 from typing import NamedTuple
@@ -47,7 +47,7 @@ ND_TARGET = slice(_ND_TARGET_OFFSET, _ND_TARGET_OFFSET + 16)
 
 _UNSPECIFIED = (bytes(4), bytes(16))
 # RFC 5798 section 7.3: the virtual router MAC address prefixes for IPv4 and IPv6.
-_VRRP_PREFIXES = (bytes.fromhex("00005e0001"), bytes.fromhex("00005e0002"))
+VRRP_PREFIXES = (bytes.fromhex("00005e0001"), bytes.fromhex("00005e0002"))
 
 
 class Claim(NamedTuple):
@@ -127,7 +127,7 @@ def _is_same_vrrp_host(mac: bytes, other_mac: bytes) -> bool:
     Linux resolves a virtual router's clients from the virtual IP address, but through the device in
     the route, which is usually the host's own.
     """
-    return mac.startswith(_VRRP_PREFIXES) != other_mac.startswith(_VRRP_PREFIXES)
+    return mac.startswith(VRRP_PREFIXES) != other_mac.startswith(VRRP_PREFIXES)
 
 
 class ClaimTable:
@@ -178,6 +178,10 @@ class ClaimTable:
             if entry.mac in found and len(address) == IPV4_BYTES:
                 found[entry.mac].append(address)
         return found
+
+    def find_local_claims(self, macs: Container[bytes]) -> dict[tuple[bytes, int], bytes]:
+        """Return the last IP address of each length that each of ``macs`` has claimed locally."""
+        return {(mac, len(address)): address for address, mac in self._sent_at if mac in macs}
 
     def is_remote(self, address: bytes) -> bool:
         """Return True if ARP or ND last showed the IP ``address`` behind another peer."""

@@ -1,21 +1,24 @@
 """Troubles appear when simulated hosts have a fault, and clear when it is fixed."""
 
-from ipaddress import IPv4Address
+from ipaddress import IPv4Address, ip_address
 
 import pytest
 
 from meshnet.core.engine.diagnostics import find_troubles
 from meshnet.core.engine.symptoms import CONFLICT_TTL_S, CONVERGENCE_S, Symptoms
+from meshnet.core.switch.announce import build_announcement
+from meshnet.core.switch.conflict_detector import compute_probe_mac
 from meshnet.crdt import LwwMap
 from meshnet.errors import DropReason
 from meshnet.events import ContentIgnored, FloodLimited, LoopSuspected, PeerDiscovered
-from meshnet.ids import ENFORCES_POLICY, PROVISIONAL_MTU, TRANSIENT
+from meshnet.ids import ENFORCES_POLICY, PROVISIONAL_MTU, TRANSIENT, Address
 from meshnet.testing import Cluster, Host
 from meshnet.troubles import Trouble, TroubleTable
 from support.matrix import sample
 from support.samples import BROADCAST, OTHER_PSK, ethernet, mac
 
 POLL_INTERVAL_S = 5.0
+VIRTUAL_ROUTER_MAC = bytes.fromhex("00005e000233")
 
 
 class Watcher:
@@ -324,6 +327,63 @@ def test_mac_in_use_on_two_hosts_is_a_conflict_and_no_loop(moves: int, interval_
         assert [trouble.concerns(str(host.name)) for host in hosts] == [True, True, False]
     assert watchers[0].after(max(35.0, 10 * interval_s)) == []
     assert watchers[2].poll() == []
+
+
+class Machine:
+    """A device on a host's segment that announces itself once, and then only answers probes."""
+
+    def __init__(self, host: Host, address: Address, own_mac: bytes) -> None:
+        self.host, self.address = host, address.packed
+        self.frame = build_announcement(address, own_mac, router=False)
+        host.send(self.frame)
+
+    def answer(self) -> None:
+        for frame in self.host.frames:
+            if frame[6:12] == compute_probe_mac(self.host.name) and self.address in frame:
+                self.host.send(frame[6:12] + self.frame[6:])
+        self.host.frames.clear()
+
+
+def run_machines(machines: list[Machine], watchers: list[Watcher], duration_s: int) -> float:
+    """Return the share of the time for which the last machine's host has owned its MAC address."""
+    last, owned = machines[-1], 0
+    for step in range(20 * duration_s):
+        last.host.cluster.run_for(0.05)
+        owned += last.host.engine.parts.macs._owners.get(last.frame[6:12]) is None
+        for machine in machines:
+            machine.answer()
+        for watcher in watchers if step % 20 == 0 else ():
+            watcher.poll()
+    return owned / (20 * duration_s)
+
+
+def start_clones(addresses: list[str], own_mac: bytes) -> tuple[list[Machine], list[Watcher]]:
+    hosts, machines = meshed(Cluster(), 3), []
+    for host, address in zip(hosts, addresses, strict=False):
+        machines.append(Machine(host, ip_address(address), own_mac))
+        host.cluster.run_for(1)
+    return machines, list(map(Watcher, hosts))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("addresses", ["10.0.0.1 10.0.0.2", "10.0.0.1 10.0.0.1", "fd00::1 fd00::2"])
+def test_idle_duplicate_mac_is_a_conflict_for_as_long_as_it_exists(addresses: str) -> None:
+    machines, watchers = start_clones(addresses.split(), mac(1))
+    for duration_s in (10, 200):
+        share = run_machines(machines, watchers, duration_s)
+        assert [[each.id for each in w.poll()] for w in watchers] == [["mac-conflict"]] * 3
+    assert share > 0.98  # The probes leave the traffic with the machine that sent last.
+    run_machines(machines[:1], watchers, 150)
+    assert [watcher.poll() for watcher in watchers] == [[]] * 3
+
+
+@pytest.mark.parametrize(("own_mac", "overlap_s"), [(mac(1), 1), (VIRTUAL_ROUTER_MAC, 10)])
+def test_brief_overlap_and_vrrp_backup_are_no_conflict(own_mac: bytes, overlap_s: int) -> None:
+    machines, watchers = start_clones(["fe80::1", "fe80::2"], own_mac)
+    run_machines(machines, watchers, overlap_s)
+    run_machines(machines[1:], watchers, 2)
+    assert run_machines(machines[1:], watchers, 10) == 1
+    assert [watcher.poll() for watcher in watchers] == [[]] * 3
 
 
 def test_mac_that_migrates_is_no_conflict() -> None:
