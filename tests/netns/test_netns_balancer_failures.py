@@ -96,7 +96,7 @@ def test_flows_follow_the_backends_and_the_rules_go_with_the_last_service(site):
     other.namespace.ip(f"link delete {one.port}")
     assert is_reset(first)
 
-    host.call_api("POST", "services/drain", container="two")
+    host.call_api("POST", "services/drain", container="two", force=True)
     expect("refused")
     host.call_api("POST", "services/drain", container="two", undo=True)
     expect("two")
@@ -208,12 +208,12 @@ def test_a_host_balances_once_br_netfilter_is_loaded_and_reports_a_failed_drain(
 
     flag.touch()
     with pytest.raises(ApiError, match=r"host-1 .*injected failure"):
-        host.call_api("POST", "services/drain", container="one")
+        host.call_api("POST", "services/drain", container="one", force=True)
     assert query_tcp(backend, vip).name == "one"
     flag.unlink()
-    host.call_api("POST", "services/drain", container="one")
+    host.call_api("POST", "services/drain", container="one", force=True)
     assert not read_elements(host, "backends4")
     # Without a table, the host sends no connection to any backend.
     flag.touch()
     host.namespace.nft("flush ruleset")
-    host.call_api("POST", "services/drain", container="one")
+    host.call_api("POST", "services/drain", container="one", force=True)

@@ -106,7 +106,8 @@ def test_states_survive_a_restart_of_the_node_and_a_drain_ends_with_its_containe
         start(lab, kind, name, "--stop-timeout 0")
         wait_state(lab, name, "ready")
     for runtime, name in (("docker", "dock"), ("podman", "pod")):
-        assert drain(lab, json.loads(lab.sh(f"{runtime} inspect {name}"))[0]["Id"][:8])["services"]
+        id_ = json.loads(lab.sh(f"{runtime} inspect {name}"))[0]["Id"][:8]
+        assert drain(lab, id_, force=True)["services"]
         assert get_states(lab.remote, name) == ["draining"]
     lab.sh("docker pause paused")
     wait_state(lab, "paused", "stopping")

@@ -18,6 +18,7 @@ from typing import NamedTuple, NoReturn, Self
 
 import attrs
 
+from meshnet.aio import clock
 from meshnet.aio.shield import wait_shielded
 from meshnet.aio.tasks import Tasks, iter_cooperatively, watch_events
 from meshnet.containers.labels import SHORT_ID_CHARACTERS
@@ -53,13 +54,16 @@ from meshnet.features.services.model import READY, Definition, ServiceId
 from meshnet.ids import Address
 from meshnet.ports import JournalPort, StatePort
 from meshnet.signals import Signal
-from meshnet.troubles import Trouble
+from meshnet.troubles import Trouble, join_names
 
 # The status of a bridge port that the node has not read yet.
 _UNKNOWN = ContainerStatus(is_described=False, stopping=None)
 # About 10 ms of work, whose updates share one disk write.
 _BATCH_RECORDS = 50
 _RETRY_DELAY_S = 2.0
+# With the barrier's timeout, this stays below that of the local API's client.
+REPLACEMENT_TIMEOUT_S = 30.0
+_REPLACEMENT_POLL_S = 0.1
 
 _MAX_NAMED = 4
 _MAX_SHOWN_CHARACTERS = 80
@@ -222,6 +226,7 @@ class LocalBackends:
         self._guard = ExpiryGuard(self._mesh)
         self._declarer = Declarer(services, self._tasks, self._guard)
         self._barrier = barrier.DrainBarrier(services, self.flushes)
+        self._drain_lock = asyncio.Lock()
         self._definitions: dict[ServiceId, Definition] = {}
         """The services that commands have created."""
         self._containers: dict[str, _Container] = {}
@@ -267,6 +272,44 @@ class LocalBackends:
         if drained and not undo:
             await self._barrier.wait(drained)
         return sorted(drained)
+
+    async def drain_when_replaced(self, container: str) -> list[ServiceId]:
+        """Drain a container once each service that it is ready for has another ready backend.
+
+        Raises TimeoutError, with the container undrained, if a service gets none. See `drain`.
+        """
+        await self._is_indexed.wait()
+        deadline = clock.now() + REPLACEMENT_TIMEOUT_S
+        while True:
+            async with self._drain_lock:
+                entries = find_records(self._endpoints, container)
+                served = {m.service for e in entries for m in e.memberships if m.state == READY}
+                if not (needy := self._list_unreplaced(served, entries)):
+                    ids = await self.drain(container)
+                    # Of two hosts that drain concurrently, one sees the other after its barrier.
+                    if not (needy := self._list_unreplaced(served, entries)):
+                        return ids
+                    await self.drain(container, undo=True)
+                    break
+            if clock.now() >= deadline:
+                break
+            await asyncio.sleep(_REPLACEMENT_POLL_S)
+        raise TimeoutError(
+            f"{container} is not drained, because it is the last ready backend of "
+            f"{join_names(needy)}: wait for another one, or add --force"
+        )
+
+    def _list_unreplaced(self, keys: Iterable[str], entries: Iterable[Entry]) -> list[str]:
+        """Return those of the services ``keys`` that have no ready backend besides ``entries``."""
+        own = {(self._mesh.name, each.id) for each in entries}
+        return [
+            str(id_)
+            for id_ in sorted(map(ServiceId.from_key, keys))
+            if not any(
+                each.state == READY and (each.host, each.id) not in own
+                for each in self._services.directory.list_backends(id_)
+            )
+        ]
 
     async def _save_drains(self) -> None:
         while self._drains.error:
