@@ -1,5 +1,6 @@
 """The shipped Prometheus rules are silent for a healthy node, and each fires on its fault."""
 
+import asyncio
 import json
 import re
 import shutil
@@ -7,13 +8,18 @@ import subprocess
 
 import pytest
 
+from meshnet.features.metrics.table import METRICS
 from meshnet.trouble_kinds import load_catalogue
+from support.kubernetes_hosts import wait_until
+from support.local_mesh import local_mesh
 from support.node_process import LOCAL, get, node
+from support.pages import page, section
 from support.tree import ROOT
 
 RULES = ROOT / "deploy/prometheus/alerts.yaml"
 MINUTES = 30
 NO_BACKEND = 'meshnet_troubles{id="service-no-backend"}'
+REFUSED = 'meshnet_policy_refused_connections_total{direction="egress"}'
 # The alert, and the values of host a's series, in promtool's notation.
 FAULTS = [
     ("MeshnetNodeDown", {"up{}": "0+0"}),
@@ -23,6 +29,7 @@ FAULTS = [
     ("MeshnetPolicyNotEnforced", {'meshnet_troubles{id="policy-containers-blocked"}': "1+0"}),
     ("MeshnetServiceUnavailable", {NO_BACKEND: "1+0"}),
     ("MeshnetTrouble", {'meshnet_troubles{id="packets-lost"}': "1+0"}),
+    ("MeshnetConnectionsRefused", {REFUSED: "0+1"}),
     (
         "MeshnetAddressesLow",
         {
@@ -91,6 +98,43 @@ def test_fault_raises_its_alert_and_no_other(healthy, tmp_path, alert, fault):
 def test_mesh_wide_fault_raises_one_alert(healthy, tmp_path):
     fault = healthy | {NO_BACKEND: "1+0", 'meshnet_troubles{id="peer-lost"}': "1+0"}
     expect_alerts(tmp_path, ["MeshnetServiceUnavailable", "MeshnetTrouble"], a=fault, b=fault)
+
+
+def test_notes_and_a_single_refusal_raise_no_alert(healthy, tmp_path):
+    notes = (id_ for id_, kind in load_catalogue().items() if kind.level == "note")
+    series = {f'meshnet_troubles{{id="{each}"}}': "1+0" for each in notes}
+    expect_alerts(tmp_path, [], a=healthy | series | {REFUSED: "0+0x15 1+0"})
+
+
+def test_rules_name_no_trouble_that_is_neither_a_note_nor_has_its_own_alert():
+    own, notes = (each.split("|") for each in re.findall(r'id!~"(.*?)"', RULES.read_text()))
+    assert {load_catalogue()[each].level for each in notes} == {"note"}
+    assert all(f'meshnet_troubles{{id="{each}"}}' in str(FAULTS) for each in own)
+
+
+def test_guides_scrape_job_is_valid_and_its_query_names_a_peer(tmp_path):
+    async def scrape():
+        async with local_mesh(nickname="db") as db, local_mesh(db) as mesh:
+            await wait_until(lambda: any(row["rtt_ms"] for row in mesh.report()["connections"]))
+            report = mesh.report()
+        return [
+            (each.name, ",".join(map('{}="{}"'.format, each.labels, values)))
+            for each in METRICS
+            if "peer" in each.labels
+            for values, _ in each.read(report)
+        ]
+
+    guide = section(page("guides/fleet.md"), "Monitor the hosts")
+    config, query = re.findall(r"```(?:yaml|promql)\n(.*?)```", guide, re.DOTALL)
+    shutil.copy(RULES, tmp_path)
+    (tmp_path / "prometheus.yml").write_text(config)
+    run_promtool("check", "config", tmp_path / "prometheus.yml")
+    series = [{"series": f"{n}{{{labels}}}", "values": "1"} for n, labels in asyncio.run(scrape())]
+    expected = [{"labels": '{nickname="db"}', "value": 1}]
+    check = {"expr": f"count by (nickname) ({query})", "exp_samples": expected}
+    test = {"interval": "1m", "input_series": series, "promql_expr_test": [check]}
+    (tmp_path / "test.json").write_text(json.dumps({"tests": [test]}))
+    run_promtool("test", "rules", tmp_path / "test.json")
 
 
 def test_service_that_another_host_reaches_raises_no_alert(healthy, tmp_path):

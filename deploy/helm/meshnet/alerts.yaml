@@ -39,15 +39,26 @@ groups:
           description: "`meshnet service ls` names it, and `meshnet service show` says why each backend is left out."
 
       # The other hosts report many troubles too, such as a lost peer, so each id gives one alert.
+      # The second list has the troubles of the level `note`, which a healthy host may have for ever.
       - alert: MeshnetTrouble
         expr: >-
           count without (instance)
-          (meshnet_troubles{id!~"cut-off|policy-not-enforced|policy-containers-blocked|service-no-backend"} > 0)
+          (meshnet_troubles{id!~"cut-off|policy-not-enforced|policy-containers-blocked|service-no-backend",
+          id!~"conntrack-unread|dns-nickname-not-served|docker-option-ignored|kernel-feature-missing|nickname-bound|relayed|tcp-fallback"} > 0)
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} hosts report the trouble {{ $labels.id }}."
           description: "`meshnet status` on such a host, or `meshnet view` on any, gives the cause and the remedy."
+
+      # The window is shorter than `for`, so that a single attempt fires no alert.
+      - alert: MeshnetConnectionsRefused
+        expr: rate(meshnet_policy_refused_connections_total[5m]) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The network policy keeps refusing {{ $labels.direction }} connections on {{ $labels.instance }}."
+          description: "`meshnet policy refused` lists them, and `meshnet policy suggest` proposes rules."
 
       - alert: MeshnetAddressesLow
         expr: >-
@@ -57,7 +68,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Less than a tenth of the addresses of the scraped hosts is free."
-          description: "`meshnet rmpeer` reclaims the addresses of hosts that are gone for good."
+          description: "`meshnet rmpeer`, or in a locked mesh `meshnet evict`, reclaims the addresses of hosts that are gone for good."
 
       - alert: MeshnetWrongPassword
         expr: rate(meshnet_links_refused_total{code="wrong_password"}[10m]) > 0

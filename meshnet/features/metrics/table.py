@@ -73,12 +73,20 @@ def _read_fastpath_counters(names: Mapping[str, str]) -> Callable[[Report], Samp
     ]
 
 
+def _select_peers(report: Report) -> list[ConnectionReport]:
+    rows = sorted((r for r in report["connections"] if r["path"]), key=lambda r: r["peer"])
+    return rows[:MAX_PEER_SERIES]
+
+
+def _describe_peers(report: Report) -> Samples:
+    return [((row["peer"], row["nickname"]), 1) for row in _select_peers(report)]
+
+
 def _read_per_peer(
     value: Callable[[ConnectionReport], float | None],
 ) -> Callable[[Report], Samples]:
     def samples(report: Report) -> Samples:
-        rows = sorted((r for r in report["connections"] if r["path"]), key=lambda r: r["peer"])
-        for row in rows[:MAX_PEER_SERIES]:
+        for row in _select_peers(report):
             if (sample := value(row)) is not None:
                 yield (row["peer"],), sample
 
@@ -152,6 +160,13 @@ METRICS = (
         "gauge",
         "Peers with a route, either direct or relayed.",
         lambda report: len(report["routes"]),
+    ),
+    Metric(
+        "meshnet_peer_info",
+        "gauge",
+        "Always 1; the labels map each peer of the next two metrics to its nickname.",
+        _describe_peers,
+        ("peer", "nickname"),
     ),
     Metric(
         "meshnet_peer_rtt_seconds",
