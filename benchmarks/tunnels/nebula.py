@@ -13,8 +13,8 @@ _PORT = 4242
 class Nebula:
     """Nebula with the buffer sizes that its authors recommend for throughput.
 
-    The default cipher is AES, for CPUs with AES instructions. Since 1.11, Nebula has offloads,
-    which are enabled by default.
+    The default cipher is AES, for CPUs with AES instructions. The offloads of Nebula 1.12 are off by
+    default, so the configuration enables them. Older releases ignore those keys.
     """
 
     def __init__(self, name: str = "nebula", program: str = "nebula", cipher: str = "aes") -> None:
@@ -61,11 +61,17 @@ class Nebula:
                     "host": host.underlay,
                     "port": _PORT,
                     "batch": 64,
+                    "udp_offloads": True,
                     "read_buffer": 10485760,
                     "write_buffer": 10485760,
                 },
                 "cipher": self._cipher,
-                "tun": {"dev": _DEVICE, "mtu": site.condition.inner_mtu, "tx_queue": 1000},
+                "tun": {
+                    "dev": _DEVICE,
+                    "mtu": site.condition.inner_mtu,
+                    "tx_queue": 1000,
+                    "use_offloads": True,
+                },
                 "firewall": {"outbound": allow_all, "inbound": allow_all},
             }
             # JSON is valid YAML.
