@@ -213,7 +213,7 @@ def test_a_change_is_in_force_on_ten_hosts_within_a_second(site):
     for _ in range(ROUNDS):
         wait_until(lambda: all(map(is_ready, hosts)), TIMEOUT_S, "all hosts know the backend")
         started_at = time.monotonic()
-        first.call_api("POST", "services/drain", container="web")
+        first.call_api("POST", "services/drain", container="web", force=True)
         times_s.append(time.monotonic() - started_at)
         assert not any(map(is_ready, hosts))
         first.call_api("POST", "services/drain", container="web", undo=True)
