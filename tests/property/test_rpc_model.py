@@ -6,7 +6,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshnet.core.rpc.messages import CHUNK_BYTES, MAX_REQUEST_BYTES, RESPONSE_WINDOW_CHUNKS
+from meshnet.core.rpc.chunks import Chunker, Reassembler
+from meshnet.core.rpc.messages import (
+    CHUNK_BYTES,
+    MAX_REQUEST_BYTES,
+    MAX_RUN_CHUNKS,
+    RESPONSE_WINDOW_CHUNKS,
+)
 from meshnet.core.rpc.scheduler import MAX_WINDOW
 from support.rpc_pair import RpcNetwork
 
@@ -101,3 +107,29 @@ def test_flow_control_stalls_a_response_that_is_not_read(seed: int) -> None:
     while network.step():
         pass
     assert one.responses[call] == bytes(CHUNK_BYTES) * 4 * RESPONSE_WINDOW_CHUNKS
+
+
+@given(SEEDS, st.lists(SIZES, max_size=5))
+def test_runs_and_their_repeated_chunks_reassemble_in_any_order(
+    seed: int, sizes: list[int]
+) -> None:
+    rng = random.Random(seed)
+    parts = [rng.randbytes(size) for size in sizes]
+    chunker, runs = Chunker(), []
+    for part in parts:
+        chunker.add(part)
+        if (run := chunker.next_chunk(max_chunks=rng.randint(1, MAX_RUN_CHUNKS))) is not None:
+            runs.append(run)
+    chunker.end()
+    while (run := chunker.next_chunk(max_chunks=rng.randint(1, MAX_RUN_CHUNKS))) is not None:
+        runs.append(run)
+    arrivals = []
+    for run in runs:
+        arrivals += rng.choice([[run], [*run.split()], [run, *run.split()]])
+    if rng.random() < 0.7:
+        rng.shuffle(arrivals)
+    reassembler = Reassembler()
+    for chunk in arrivals:
+        reassembler.add(chunk)
+    assert reassembler.is_complete
+    assert reassembler.take() == b"".join(parts)

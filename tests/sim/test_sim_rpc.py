@@ -1,20 +1,25 @@
 """RPC over real sessions, under loss, duplication, reordering, relaying, cuts and restarts."""
 
+from collections import Counter
 from collections.abc import Callable
 from functools import partial
 from statistics import median
 
 import pytest
 
+from meshnet.core.datapath.messaging import MAX_PAYLOAD_BYTES
+from meshnet.core.links.manager import BULK_PAUSE_S
 from meshnet.core.rpc import TOPIC
 from meshnet.core.rpc.client import ClientCall
-from meshnet.core.rpc.scheduler import Outgoing
+from meshnet.core.rpc.messages import RESPONSE_WINDOW_CHUNKS
+from meshnet.core.rpc.scheduler import MAX_WINDOW, Outgoing
 from meshnet.core.rpc.server import CLIENT_TIMEOUT_S
-from meshnet.events import MessageAnswered, MessageReceived, ProbeAnswered
+from meshnet.events import LinkLost, MessageAnswered, MessageReceived, ProbeAnswered
 from meshnet.testing import Cluster, Host, draw_faults, schedule
+from meshnet.testing.emulator import Transport
 from meshnet.testing.rng import SeededRng
 from support.clusters import form_mesh
-from support.matrix import deep_only
+from support.matrix import deep_only, seeds
 from support.rpc_pair import RpcPeer
 
 PARTS = [SeededRng(5)(50_000) for _ in range(10)]
@@ -30,7 +35,10 @@ class RpcDriver:
         self._numbers: dict[int, int] = {}
         self._seen = 0
         first_number = int.from_bytes(SeededRng(host.lives)(8), "big")
-        self.rpc = RpcPeer(host.name, first_number, lambda _request: parts, self._send)
+        accepts_runs = self.engine.links.accepts_bulk
+        self.rpc = RpcPeer(host.name, first_number, lambda _: parts, self._send, accepts_runs)
+        self.sent_bytes: Counter[str] = Counter()
+        """The payload bytes that were sent as "runs" and as "datagrams"."""
 
     def _send(self, message: Outgoing) -> None:
         number = self.engine.messaging.send(
@@ -41,6 +49,8 @@ class RpcDriver:
             now=self.host.cluster.now,
         )
         self._numbers[number] = message.number
+        size = len(message.payload)
+        self.sent_bytes["runs" if size > MAX_PAYLOAD_BYTES else "datagrams"] += size
 
     def request(self, to: Host) -> ClientCall:
         call = self.rpc.request(to.name, b"all of it", self.host.cluster.now)
@@ -221,3 +231,111 @@ def test_calls_terminate_under_random_faults(seed: int) -> None:
         if client.host.runs(client.engine):
             assert call.error or response == RESPONSE
         assert RESPONSE.startswith(response)
+
+
+# Runs on the link. They need a short RTT, and a server that finds several ACKs waiting.
+
+LARGE = SeededRng(6)(2**20)
+BUSY_S = 0.001
+
+
+class Transfer:
+    """A request for `LARGE` between nearby hosts, which process their input every `BUSY_S`."""
+
+    def __init__(self, seed: int = 3, *, is_relayed: bool = False, **config: bool) -> None:
+        self.cluster = cluster = Cluster(seed=seed, delay_s=0.0002)
+        hosts = [cluster.add(f"host{number}", **config) for number in range(2 + is_relayed)]
+        self.one, self.other = hosts[-2:]
+        if is_relayed:
+            cluster.cut(self.one, self.other)
+        form_mesh(hosts, within_s=60)
+        self.client, self.server = RpcDriver(self.one), RpcDriver(self.other, [LARGE])
+        self.restart()
+
+    def restart(self) -> None:
+        self.server.sent_bytes.clear()
+        self.call = self.client.request(self.other)
+
+    def run_until(self, done: Callable[[], bool], within_s: float = 20) -> None:
+        deadline = self.cluster.now + within_s
+        while not done():
+            assert self.cluster.now < deadline, self.cluster.replay_line
+            self.cluster.run_for(BUSY_S)
+            self.client.poll()
+            self.server.poll()
+
+    def finish(self, within_s: float = 20) -> float:
+        """Complete the call; return the size of the runs, as a share of the response."""
+        self.run_until(lambda: self.call.is_finished and self.server.rpc.is_idle, within_s)
+        assert self.call.error == ""
+        assert self.client.rpc.responses[self.call] == LARGE
+        return self.server.sent_bytes["runs"] / len(LARGE)
+
+
+@pytest.mark.parametrize("force_tcp", [False, True])
+def test_large_response_travels_in_runs_on_the_link(force_tcp: bool) -> None:
+    transfer = Transfer(force_tcp=force_tcp)
+    assert 0.9 < transfer.finish() < 1.01
+    assert len(transfer.one.events_of(MessageReceived)) < 100
+
+
+def test_large_response_needs_no_link() -> None:
+    assert Transfer(is_relayed=True).finish() == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["reset", "stall", "loss", "lost acks", "paused client"])
+@pytest.mark.parametrize("seed", seeds(2))
+def test_large_response_survives_a_fault_of_the_link(fault: str, seed: int) -> None:
+    transfer = Transfer(seed)
+    cluster, one, other = transfer.cluster, transfer.one, transfer.other
+    draw = SeededRng(seed).draw
+    sent_bytes = draw.randint(1, len(LARGE) * 9 // 10)
+    transfer.run_until(lambda: transfer.server.sent_bytes["runs"] > sent_bytes)
+    duration_s = draw.uniform(0.3, 1.0)
+    match fault:
+        case "reset":
+            cluster.reset(one, other)
+        case "stall":
+            cluster.cut(one, other, only=Transport.TCP)
+        case "loss":
+            cluster.impair(loss=0.2, reorder=0.2)
+        case "lost acks":
+            cluster.cut(one, other, one_way=True, only=Transport.UDP)
+        case "paused client":
+            one.pause_for(duration_s)
+    cluster.clock.call_at(cluster.now + duration_s, cluster.end_of_faults)
+    transfer.finish(within_s=5)
+    cluster.run_for(2 * BULK_PAUSE_S)
+    transfer.restart()
+    assert transfer.finish() > 0.9
+
+
+def test_stalled_link_delays_one_response_and_takes_at_most_a_window() -> None:
+    transfer = Transfer()
+    transfer.cluster.cut(transfer.one, transfer.other, only=Transport.TCP)
+    assert 0 < transfer.finish(within_s=1) * len(LARGE) <= MAX_WINDOW * MAX_PAYLOAD_BYTES
+    transfer.restart()
+    assert transfer.finish(within_s=0.2) == 0
+
+
+def test_runs_stop_at_the_window_of_a_client_that_does_not_read() -> None:
+    transfer = Transfer()
+    transfer.client.rpc.reads_responses = False
+    until = transfer.cluster.now + 3
+    transfer.run_until(lambda: transfer.cluster.now > until)
+    assert transfer.server.sent_bytes["runs"] > 0
+    assert transfer.server.sent_bytes.total() <= RESPONSE_WINDOW_CHUNKS * MAX_PAYLOAD_BYTES
+    transfer.client.rpc.reads_responses = True
+    transfer.finish()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kilobits", [1000, 10_000])
+def test_line_that_slows_down_under_runs_keeps_its_link(kilobits: int) -> None:
+    transfer = Transfer()
+    transfer.run_until(lambda: transfer.server.sent_bytes["runs"] > len(LARGE) / 4)
+    rate = kilobits * 1000 / 8
+    transfer.cluster.impair(rate_bytes_per_s=rate)
+    transfer.finish(within_s=1.5 * len(LARGE) / rate + 1)
+    assert transfer.one.events_of(LinkLost) == transfer.other.events_of(LinkLost) == []

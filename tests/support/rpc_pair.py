@@ -5,7 +5,7 @@ from collections.abc import Callable, Sequence
 
 from meshnet.core.rpc.client import ClientCall
 from meshnet.core.rpc.dispatcher import RpcDispatcher
-from meshnet.core.rpc.scheduler import Outgoing
+from meshnet.core.rpc.scheduler import AcceptsRuns, Outgoing
 from meshnet.core.rpc.server import ServerCall
 from meshnet.ids import PeerName
 
@@ -22,9 +22,10 @@ class RpcPeer:
         first_number: int,
         handler: Handler,
         send: Callable[[Outgoing], None],
+        accepts_runs: AcceptsRuns,
     ) -> None:
         self.name = name
-        self.core = RpcDispatcher(first_number)
+        self.core = RpcDispatcher(first_number, accepts_runs)
         self.responses: dict[ClientCall, bytearray] = {}
         """The response data received so far, by call."""
         self.requests_received: list[ServerCall] = []
@@ -88,7 +89,8 @@ class RpcNetwork:
             self._in_flight.append((peer, message, None))
             self.max_in_flight = max(self.max_in_flight, len(self._in_flight))
 
-        peer = self.peers[name] = RpcPeer(name, self.rng.getrandbits(64), self._handler, send)
+        first_number = self.rng.getrandbits(64)
+        peer = self.peers[name] = RpcPeer(name, first_number, self._handler, send, lambda *_: False)
 
     def step(self, *, loss: float = 0.0) -> bool:
         """Process one random event. Return False if no message is in flight and no timer is set.

@@ -10,6 +10,8 @@ from fuzz.plan import Plan, pack_sized
 from meshnet.core.rpc.dispatcher import RpcDispatcher
 from meshnet.core.rpc.messages import (
     CHUNK_BYTES,
+    MAX_REQUEST_BYTES,
+    MAX_RUN_CHUNKS,
     RESPONSE_WINDOW_CHUNKS,
     Kind,
     pack,
@@ -45,6 +47,7 @@ def check(data: bytes) -> None:
             call = dispatcher.server.requests.popleft()
             assert call not in seen_calls
             assert is_clean(call.topic)
+            assert len(call.payload) <= MAX_REQUEST_BYTES + CHUNK_BYTES
             seen_calls.add(call)
             dispatcher.server.add(call, call.payload)
             dispatcher.server.end(call)
@@ -83,5 +86,15 @@ def seeds() -> Iterator[bytes]:
     for number in (64, 65, RESPONSE_WINDOW_CHUNKS - 1, RESPONSE_WINDOW_CHUNKS, 2**32 - 1):
         yield b"\0" + pack_sized(pack(Kind.QUESTION_END, 9, number, text), 2)
         yield b"\0" + pack_sized(pack(Kind.ANSWER_END, _OWN_CALL_ID, number, text), 2)
+    run = text.ljust(MAX_RUN_CHUNKS * CHUNK_BYTES)
+    # Runs that overlap, that cross the end of the window, and that pose as a request.
+    for kind, numbers in (
+        (Kind.ANSWER, (1, 2, 0)),
+        (Kind.ANSWER, range(0, RESPONSE_WINDOW_CHUNKS, MAX_RUN_CHUNKS)),
+        (Kind.QUESTION, (0,)),
+    ):
+        messages = [pack(kind, _OWN_CALL_ID, number, run) for number in numbers]
+        messages.append(pack(Kind.QUESTION_END, _OWN_CALL_ID, MAX_RUN_CHUNKS, run))
+        yield b"".join(b"\0" + pack_sized(message, 2) for message in messages)
     yield b"\0" + pack_sized(b"\x09" + bytes(12), 2)
     yield b"\0" + pack_sized(b"short", 2)

@@ -1,14 +1,17 @@
 """Any part is a message delivered once, an ack of a pending message, or MALFORMED_PART.
 
-The plan lists parts from two peers. The subscriber of the topic `slow` is backlogged.
+The plan lists parts and bulk messages from two peers. The subscriber of `slow` is backlogged.
 """
 
 from collections.abc import Iterator
+from types import SimpleNamespace
 
 from fuzz.plan import Plan, pack_sized
 from meshnet.core.counters import Counters
 from meshnet.core.datapath.datapath import DataPath
 from meshnet.core.datapath.messaging import (
+    BULK_TOPIC,
+    MAX_BULK_PAYLOAD_BYTES,
     MAX_PAYLOAD_BYTES,
     MAX_TOPIC_BYTES,
     AckStatus,
@@ -18,12 +21,13 @@ from meshnet.core.switch.switch import Switch
 from meshnet.errors import DropReason
 from meshnet.events import MessageAnswered, MessageReceived
 from meshnet.ids import PeerName
-from meshnet.wire.cursor import is_clean, pack_text
+from meshnet.wire.cursor import MalformedError, is_clean, pack_text
 from meshnet.wire.datagram import PartType
 from support.samples import ALICE, BOB, CAROL
 
 COVERS = (
     "meshnet.core.datapath.messaging:ReliableMessaging.receive",
+    "meshnet.core.datapath.messaging:ReliableMessaging.receive_bulk",
     "meshnet.core.datapath.messaging:ReliableMessaging._receive_message",
     "meshnet.core.datapath.messaging:ReliableMessaging._receive_ack",
     "meshnet.core.datapath.messaging:ReliableMessaging._get_history",
@@ -31,14 +35,22 @@ COVERS = (
 )
 
 _INCARNATION = 7
-_ACK, _FROM_CAROL = 1, 2
+_ACK, _FROM_CAROL, _BULK = 1, 2, 4
+
+
+def _receive_bulk(messaging: ReliableMessaging, peer: PeerName, body: bytes) -> DropReason | None:
+    try:
+        messaging.receive_bulk(peer, body, 0.0)
+    except MalformedError:
+        return DropReason.MALFORMED_PART
+    return None
 
 
 def check(data: bytes) -> None:
     plan = Plan(data)
     path = DataPath(ALICE.name, Switch(1280), Counters())
-    messaging = ReliableMessaging(ALICE.name, _INCARNATION, path.transmitter)
-    messaging.subscribed_topics.update(("quick", "slow"))
+    messaging = ReliableMessaging(ALICE.name, _INCARNATION, path.transmitter, SimpleNamespace())
+    messaging.subscribed_topics.update(("quick", "slow", BULK_TOPIC))
     messaging.busy_topics.add("slow")
     pending = {messaging.send(BOB.name, "topic", b"", timeout_s=5.0, now=0.0) for _ in range(2)}
     delivered: set[tuple[PeerName, bytes]] = set()
@@ -47,15 +59,20 @@ def check(data: bytes) -> None:
         peer = CAROL.name if form & _FROM_CAROL else BOB.name
         kind = PartType.MESSAGE_ACK if form & _ACK else PartType.MESSAGE
         body = plan.read_sized(2)
-        drop = messaging.receive(peer, kind, body, 0.0)
+        is_bulk = form & _BULK and kind is PartType.MESSAGE
+        if is_bulk:
+            drop = _receive_bulk(messaging, peer, body)
+        else:
+            drop = messaging.receive(peer, kind, body, 0.0)
         event = messaging.next_event()
         if drop is not None:
             assert drop is DropReason.MALFORMED_PART
             assert event is None
         elif isinstance(event, MessageReceived):
             assert kind is PartType.MESSAGE
-            assert (event.peer, event.topic) == (peer, "quick")
-            assert len(event.payload) <= MAX_PAYLOAD_BYTES
+            assert event.peer == peer
+            assert event.topic == BULK_TOPIC or (event.topic == "quick" and not is_bulk)
+            assert len(event.payload) <= (MAX_BULK_PAYLOAD_BYTES if is_bulk else MAX_PAYLOAD_BYTES)
             message_id = (peer, body[:16])
             # A new incarnation of a peer restarts its message numbers.
             assert (
@@ -85,13 +102,15 @@ def seeds() -> Iterator[bytes]:
         _message("quick", number=2**64 - 1),
         _message("quick", bytes(MAX_PAYLOAD_BYTES)),
         _message("quick", bytes(MAX_PAYLOAD_BYTES + 1)),
+        _message(BULK_TOPIC, bytes(MAX_BULK_PAYLOAD_BYTES)),
+        _message(BULK_TOPIC, bytes(MAX_BULK_PAYLOAD_BYTES + 1)),
         _message("slow"),
         _message("nobody's"),
         _message("quick")[:16] + b"\x41" + bytes(65),
         _message("quick")[:15],
         b"",
     ):
-        for form in (0, _FROM_CAROL):
+        for form in (0, _FROM_CAROL, _BULK):
             yield bytes((form,)) + pack_sized(body, 2)
         yield (b"\0" + pack_sized(body, 2)) * 2
     for incarnation in (9, 10, 9):

@@ -12,6 +12,7 @@ import pytest
 
 from fuzz.parsers import traversal
 from meshnet.core.datapath.broadcast import MAX_UNVERIFIED
+from meshnet.core.datapath.messaging import MAX_BULK_PAYLOAD_BYTES
 from meshnet.core.engine.engine import Engine
 from meshnet.core.gossip.state.codec import (
     Feed,
@@ -59,6 +60,7 @@ NODES = pack_nodes(
 RELAYED = RELAY_HEADER.pack(BOB.name, ALICE.name, 3)
 INITIATION = HEADER.pack(DatagramType.INITIATION, 0, 0, 9, 0) + bytes(147)
 SEALED = HEADER.pack(DatagramType.BROADCAST, 0, 0, 9, 0) + bytes(60)
+BULK_HEADER = bytes(15) + b"\1\x0bmeshnet.ask"
 
 MESSAGES: dict[MessageType, list[bytes]] = {
     MessageType.PING: [bytes(8)],
@@ -83,6 +85,7 @@ MESSAGES: dict[MessageType, list[bytes]] = {
     MessageType.DATAGRAMS: [b"", b"\0\x40" + bytes(64)],
     MessageType.ABSENCES: [bytes(29), 58 * b"\xff"],
     MessageType.REFERRAL: [bytes(32) + 2 * (CAROL.name + bytes((4, 192, 0, 2, 9, 26, 127)))],
+    MessageType.BULK_MESSAGE: [BULK_HEADER + bytes(size) for size in (0, MAX_BULK_PAYLOAD_BYTES)],
     MessageType.ROSTER: [b"\x01" + bytes(32)],
     MessageType.REMOVAL: [
         pack_removal(sign_removal(BOB, NETWORK_ID, UNKNOWN, CAROLS_HEAD)),
@@ -206,6 +209,21 @@ def test_well_formed_messages_harm_no_link(kind: MessageType) -> None:
             scenario.bob.send_message(kind, body)
     scenario.bob.send_message(MessageType.NODES, NODES)
     assert scenario.bob.established()
+    scenario.check()
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        pytest.param(BULK_HEADER[:-1], id="truncated"),
+        pytest.param(BULK_HEADER + bytes(MAX_BULK_PAYLOAD_BYTES + 1), id="oversized"),
+        pytest.param(bytes(15) + b"\1\5topic" + bytes(2000), id="other topic"),
+    ],
+)
+def test_invalid_bulk_message_closes_its_link(body: bytes) -> None:
+    scenario = Scenario()
+    scenario.bob.send_message(MessageType.BULK_MESSAGE, body)
+    assert not scenario.bob.established()
     scenario.check()
 
 
