@@ -210,13 +210,13 @@ METRICS = (
     Metric(
         "meshnet_links_sent_bytes",
         "counter",
-        "Bytes of control traffic sent on links, excluding TCP overhead.",
+        "Bytes of control traffic and RPC sent on links, excluding TCP overhead.",
         _read_control_counter("link_bytes_sent"),
     ),
     Metric(
         "meshnet_links_received_bytes",
         "counter",
-        "Bytes of control traffic received on links.",
+        "Bytes of control traffic and RPC received on links.",
         _read_control_counter("link_bytes_received"),
     ),
     Metric(
