@@ -222,6 +222,28 @@ def test_connected_container_keeps_podmans_dns_server_without_the_api(
     assert (status, result["dns_server_ips"]) == (0, [] if is_served else [two.one.address()])
 
 
+@pytest.mark.parametrize(("plugin", "host_port"), [("netavark", 8180), ("cni", 8181)])
+def test_container_with_a_published_port_joins_a_second_network(two, plugin, host_port):
+    host, box = two.one, two.site.box()
+
+    def join(box, number):
+        name, interface = f"net{number}", f"eth{number}"
+        if plugin == "cni":
+            ports = {"portMappings": [{"hostPort": host_port, "containerPort": 80}]}
+            return cni(host, "ADD", box, interface=interface, name=name, runtimeConfig=ports)[0]
+        ports = [{"host_port": host_port, "container_port": 80, "protocol": "tcp", "range": 1}]
+        network = {"name": name, "options": {"api": str(host.api)}}
+        options = {"interface_name": interface}
+        return netavark(host, "setup", box, network=network, options=options, port_mappings=ports)[
+            0
+        ]
+
+    assert [join(box, 0), join(box, 1), join(two.site.box(), 1)] == [0, 0, 1]
+    assert {"eth0", "eth1"} <= devices(box)
+    with tcp_listener(box, "0.0.0.0", 80):
+        tcp_connection(two.other.namespace, Underlay.ipv4(1), host_port).close()
+
+
 def test_published_ports_survive_flush_and_restart_and_expose_nothing_else(site):
     namespace, outside = site.underlay.hosts[0], site.underlay.hosts[2]
     namespace.run("sh", "-c", "echo 0 > /proc/sys/net/ipv4/ip_forward")

@@ -490,7 +490,8 @@ def _collect_warnings(body: AttachBody, attachment: Attachment, ports: Ports) ->
     if body.needs_gateway and has_ipv4 and attachment.gateway is None:
         yield "the container gets no default route, as this host has no IPv4 address in its subnet"
     if body.published and attachment.gateway is None:
-        yield "the container's ports are not published, as its default route is not via the mesh"
+        if not ports.is_published_by_sibling(body.published, attachment.id):
+            yield "the container's ports are not published, as its default route is not via the mesh"
     elif body.published:
         versions = {gateway.version for gateway, _ in ports.list_default_routes(attachment)}
         for address in {each.host_address for each in body.published} - {""}:

@@ -323,9 +323,17 @@ class Ports:
     def check_port_conflicts(self, requested: Collection[PortMapping], id_: AttachmentId) -> None:
         """Raise ConfigError if another container already publishes one of these host ports."""
         for other, theirs in self.store.find_conflicts(requested):
-            if other != id_ and other in self.ids():
+            if not _is_same_container(other, id_) and other in self.ids():
                 port, name = theirs.host_port, self.get_display_name(other)
                 raise ConfigError(f"host port {port} is already published by {name}")
+
+    def is_published_by_sibling(self, mappings: Collection[PortMapping], id_: AttachmentId) -> bool:
+        """Return True if an interface of the same container has the ports and the default route."""
+        others = {other for other, _ in self.store.find_conflicts(mappings)}
+        names = (
+            n for each in others if _is_same_container(each, id_) for n in self.find_names(each)
+        )
+        return any(self.attached[name].attachment.gateway for name in names)
 
     @contextlib.asynccontextmanager
     async def updating(self, name: str, new: Attachment) -> AsyncIterator[Attachment]:
@@ -524,6 +532,15 @@ def _build_fallback_entry(id_: str, target: str) -> Entry:
     if target.isdecimal():
         return Entry(id_, "process")
     return Entry(id_, "container", names=(target,) if is_valid_name(target) else ())
+
+
+def _is_same_container(one: AttachmentId, other: AttachmentId) -> bool:
+    """Compare ids, of which a plugin's have the form PLUGIN/NETWORK/CONTAINER/INTERFACE.
+
+    A runtime passes all of a container's port mappings to the plugin of each of its networks.
+    """
+    is_plugins = one.count("/") == other.count("/") == 3
+    return one.split("/")[::2] == other.split("/")[::2] if is_plugins else one == other
 
 
 def _find_port(name: str) -> Link:
