@@ -14,6 +14,7 @@ import pytest
 from meshnet.cli.lab.hosts import Underlay, terminate
 from meshnet.client import Client
 from meshnet.errors import ApiError
+from meshnet.features.docker.network_driver import get_port_name
 from netns.tools import devices, wait_until
 
 # Runs a node that polls Docker's API more often.
@@ -79,13 +80,14 @@ class PluginNode:
         return {f"{use['address']}/12" for use in uses if use["id"] != "host/auto"}
 
 
-def serve_api(site, containers, endpoints=()):
+def serve_api(site, containers, endpoints=(), version="28.5.2"):
     """Serve a fake Docker API that lists ``containers``, and a network with ``endpoints``.
 
     Returns the list of requested paths, and an event that closes the event streams as a stopping
     dockerd does.
     """
     responses = {f"/containers/{each['Id']}/json": each for each in containers}
+    responses["/version"] = {"Version": version}
     responses["/networks"] = [{"Id": "1", "Driver": "other", "IPAM": {"Driver": "meshnet"}}]
     responses["/networks/1"] = {"Containers": dict(enumerate(endpoints))}
     responses["/containers/json"], requested, stopped = containers, [], threading.Event()
@@ -106,6 +108,39 @@ def serve_api(site, containers, endpoints=()):
     site.callback(server.shutdown)
     site.callback(stopped.set)
     return requested, stopped
+
+
+@pytest.mark.parametrize(
+    ("version", "ignored"), [("29.10.2", {"a/b"}), ("28.5.2+dfsg4", {"a/b", "cluster1"})]
+)
+def test_interface_name_is_passed_on_and_reported_if_docker_ignores_it(site, version, ignored):
+    requested, _ = serve_api(site, [], version=version)
+    node, names = PluginNode(site), {}
+    for number, (name, expected) in enumerate(
+        {
+            "cluster1": {"DstName": "cluster1", "DstPrefix": "ethmesh"},
+            "eth0": {"DstName": "eth0", "DstPrefix": "eth"},
+            "a/b": {"DstPrefix": "ethmesh"},
+        }.items()
+    ):
+        endpoint, options = f"{number}" * 64, {"com.docker.network.endpoint.ifname": name}
+        interface = {"Address": node.address()["Address"]}
+        node.call(
+            "NetworkDriver.CreateEndpoint",
+            EndpointID=endpoint,
+            Interface=interface,
+            Options=options,
+        )
+        joined = node.call("NetworkDriver.Join", EndpointID=endpoint)["InterfaceName"]
+        del joined["SrcName"]
+        assert joined == expected
+        names[get_port_name(endpoint)] = name
+
+    def list_ignored():
+        rows = node.client.report()["troubles"]
+        return {names[row["about"]] for row in rows if row["id"] == "docker-option-ignored"}
+
+    wait_until(lambda: "/version" in requested and list_ignored() == ignored, 15, "the troubles")
 
 
 def test_driver_needs_no_docker_api_and_its_calls_are_idempotent(site):

@@ -71,6 +71,7 @@ async def run_feature(node: Node) -> AsyncIterator[Parts]:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(restarter.run())
             tasks.create_task(store.sync_once())
+            tasks.create_task(networks.watch_version())
             if not is_systemd_service():
                 tasks.create_task(_keep_standby(store))
             ports = await node.shared(provide_ports).started()

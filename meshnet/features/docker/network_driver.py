@@ -6,12 +6,15 @@ It creates a veth pair on the host; Docker moves one end into the container and 
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from ipaddress import IPv4Network, ip_interface
 from pathlib import PurePath
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 from meshnet.containers.address_spec import MULTICAST_OPTION
+from meshnet.containers.docker_client import API_ERRORS
 from meshnet.containers.veth import INTERFACE, announce_addresses, get_link, remove_port
 from meshnet.errors import ConfigError
 from meshnet.feature import Node
@@ -27,13 +30,14 @@ from meshnet.features.docker.networks import (
     parse_create_request,
 )
 from meshnet.features.docker.options import (
+    DST_NAME_VERSION,
     MTU_OPTION,
+    build_interface_names,
     format_options,
     is_docker_28,
     iter_unsupported_endpoint_options,
     iter_unsupported_ipam,
     iter_unsupported_options,
-    parse_interface_prefix,
 )
 from meshnet.features.docker.preview import ContainerPreviewer, list_requested_ports
 from meshnet.features.docker.standby import ADDRESS_SPACE
@@ -54,6 +58,8 @@ _ID_CHARACTERS = 10
 _NEXT_HOP = 0
 _CONNECTED = 1
 _SANDBOX_ID_CHARACTERS = 12
+# Less than the interval of the health checks, which need the version.
+_VERSION_INTERVAL_S = 2.0
 
 
 class _Route(NamedTuple):
@@ -82,10 +88,10 @@ class NetworkDriver:
         self._ports = node.shared(provide_ports)
         self._networks = networks
         self._ipam = ipam
-        self._ignored_by_port: dict[str, str] = {}
-        """Endpoint options without effect. A refusal would keep existing containers down."""
-        self._prefix_by_port: dict[str, str] = {}
-        """The requested interface prefixes. A Join request lacks the endpoint's options."""
+        self._options_by_port: dict[str, Mapping[str, Any]] = {}
+        """The options that a Join request lacks. Refusing one would keep existing containers down."""
+        self._has_dst_name = False
+        self._is_version_needed = asyncio.Event()
         self.starting: asyncio.Queue[ContainerPreviewer] = asyncio.Queue()
         """The new endpoints whose traffic is dropped until their host-local addresses are known."""
 
@@ -95,12 +101,23 @@ class NetworkDriver:
         ports = self._ports.running
         if ports is None:
             return
-        for port, ignored in self._ignored_by_port.items():
-            found = ports.find_port(port)
-            if found is not None:
+        for port, options in self._options_by_port.items():
+            keys = iter_unsupported_endpoint_options(options, has_dst_name=self._has_dst_name)
+            if (ignored := format_options(keys)) and (found := ports.find_port(port)) is not None:
                 name = ports.get_display_name(found.attachment.id)
                 text = f"container {name} has options without effect: {ignored}"
                 yield Trouble("docker-option-ignored", text, port, "Reconnect it without them.")
+
+    async def watch_version(self) -> NoReturn:
+        """Read dockerd's version after each request for a name. A starting dockerd has no API."""
+        while True:
+            await self._is_version_needed.wait()
+            with contextlib.suppress(*API_ERRORS):
+                version = (await create_docker_api().read("/version"))["Version"]
+                numbers = tuple(map(int, re.findall(r"\d+", version)))
+                self._has_dst_name = numbers >= DST_NAME_VERSION
+                self._is_version_needed.clear()
+            await asyncio.sleep(_VERSION_INTERVAL_S)
 
     async def create_network(self, request: Mapping[str, Any]) -> object:
         pools = [*(request.get("IPv4Data") or ()), *(request.get("IPv6Data") or ())]
@@ -166,11 +183,9 @@ class NetworkDriver:
         except BaseException:
             remove_port(port)
             raise
-        options = request.get("Options") or {}
-        if prefix := parse_interface_prefix(options):
-            self._prefix_by_port[port] = prefix
-        if ignored := list(iter_unsupported_endpoint_options(options)):
-            self._ignored_by_port[port] = format_options(ignored)
+        options = self._options_by_port[port] = request.get("Options") or {}
+        if build_interface_names(options):
+            self._is_version_needed.set()
         # Docker rejects a response that repeats a value it has set itself.
         return {"Interface": {} if interface.get("MacAddress") else {"MacAddress": mac}}
 
@@ -200,10 +215,10 @@ class NetworkDriver:
         )
         if has_detour or self._hooks.is_enforcing:
             await self._start_preview(ports, request)
-        prefix = self._prefix_by_port.get(port, INTERFACE)
+        names = build_interface_names(self._options_by_port.get(port, {}))
         # With no gateway, Docker adds its own bridge for egress and published ports.
         return {
-            "InterfaceName": {"SrcName": inner.name, "DstPrefix": prefix},
+            "InterfaceName": {"SrcName": inner.name, "DstPrefix": INTERFACE} | names,
             "StaticRoutes": list(map(_format_route, routes)),
         }
 
@@ -225,8 +240,7 @@ class NetworkDriver:
 
     async def delete_endpoint(self, request: Mapping[str, Any]) -> object:
         port = get_port_name(request["EndpointID"])
-        self._ignored_by_port.pop(port, None)
-        self._prefix_by_port.pop(port, None)
+        self._options_by_port.pop(port, None)
         await asyncio.to_thread(remove_port, port)
         await (await self._ports.start()).sync([port])
         return {}

@@ -32,8 +32,10 @@ _ENDPOINT_OPTIONS = (
     "com.docker.network.endpoint.sysctls",
 )
 _INTERFACE_OPTION = "com.docker.network.endpoint.ifname"
-# dockerd ignores a plugin's DstName, and appends an index to its DstPrefix (moby's remote driver).
-_INTERFACE_NAME = re.compile(r"([\w.-]{1,14})0", re.ASCII)
+# What Linux accepts (dev_valid_name) in ASCII, except the % of a template.
+_INTERFACE_NAME = re.compile(r"(?!\.\.?$)[!-$&-.0-9;-~]{1,15}")
+DST_NAME_VERSION = (29, 8)
+"""An older dockerd ignores a plugin's DstName, and appends an index to its DstPrefix."""
 _MAX_KEY_CHARACTERS = 60
 _MAX_NAMED = 5
 
@@ -75,18 +77,25 @@ def iter_unsupported_ipam(
     yield from (f"--ipam-opt {_shorten(key)}" for key in options)
 
 
-def parse_interface_prefix(options: Mapping[str, Any]) -> str | None:
-    """Return the prefix from which dockerd derives the requested interface name, or None."""
-    match = _INTERFACE_NAME.fullmatch(str(options.get(_INTERFACE_OPTION, "")))
-    return match[1] if match else None
+def build_interface_names(options: Mapping[str, Any]) -> dict[str, str]:
+    """Return the fields of a Join response that give an interface its requested name."""
+    name = str(options.get(_INTERFACE_OPTION, ""))
+    if not _INTERFACE_NAME.fullmatch(name):
+        return {}
+    prefix = name[:-1] if name.endswith("0") else ""
+    return {"DstName": name, "DstPrefix": prefix} if prefix else {"DstName": name}
 
 
-def iter_unsupported_endpoint_options(options: Mapping[str, Any]) -> Iterator[str]:
+def iter_unsupported_endpoint_options(
+    options: Mapping[str, Any], *, has_dst_name: bool
+) -> Iterator[str]:
     """Yield each key of a CreateEndpoint request that has no effect, in command-line form."""
     for key in options:
         if key == _INTERFACE_OPTION:
-            if parse_interface_prefix(options) is None:
-                yield f"--driver-opt {key} (interface_name must be a valid name that ends in 0)"
+            if not (names := build_interface_names(options)):
+                yield f"--driver-opt {key} (interface_name is not a valid name)"
+            elif not has_dst_name and "DstPrefix" not in names:
+                yield f"--driver-opt {key} (before Docker 29.8, interface_name must end in 0)"
         elif key not in _ENDPOINT_OPTIONS:
             yield f"--driver-opt {_shorten(key)}"
 
