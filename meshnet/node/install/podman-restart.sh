@@ -7,8 +7,14 @@ unit=podman-restart.service
 systemctl is-failed --quiet $unit || exit 0
 began_at=$(date +%s -d "$(TZ=UTC systemctl show --value --property InactiveExitTimestamp $unit)")
 
+# Since podman 5.8, the unit also starts the containers with the policy unless-stopped.
+filter=restart-policy=always
+case $(systemctl show --value --property ExecStart $unit) in
+*should-start-on-boot=true*) filter=should-start-on-boot=true ;;
+esac
+
 list_down() {
-  podman ps --all --filter restart-policy=always --format '{{.ID}} {{.StartedAt}} {{.State}}' |
+  podman ps --all --filter $filter --format '{{.ID}} {{.StartedAt}} {{.State}}' |
     while read -r id started_at state; do
       case $state in [Uu]p* | [Rr]unning) ;; *) echo "$id $started_at $state" ;; esac
     done
