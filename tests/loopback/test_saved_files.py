@@ -98,6 +98,10 @@ def test_unstripped_variable_is_also_accepted_with_a_warning() -> None:
     assert config.mesh.secrets == ("secret", "secret\n")
 
 
+def test_password_with_composed_accents_gets_no_warning(tmp_path: Path) -> None:
+    assert not parse_with_password(tmp_path, "s\u00e9same\n").warnings
+
+
 @pytest.mark.parametrize(
     ("password", "anomaly"),
     [
@@ -109,6 +113,7 @@ def test_unstripped_variable_is_also_accepted_with_a_warning() -> None:
         ("# of the office", "'#'"),
         ("sec\u200bret", "U+200B"),
         ("sec\u00a0ret", "U+00A0"),
+        ("se\u0301same", "NFC"),
     ],
 )
 def test_suspicious_password_is_used_with_a_warning(
