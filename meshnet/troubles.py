@@ -154,6 +154,11 @@ def _limit_troubles(troubles: Iterable[Trouble], known: Container[_Key]) -> dict
     return listed | {(MORE, ""): Trouble(MORE, text, lasts_s=lasts_s)}
 
 
+def format_removal(hosts: object, *, is_locked: bool) -> str:
+    """Return the command that removes dead hosts. In a locked mesh, `rmpeer` leaves them members."""
+    return f"meshnet {'evict' if is_locked else 'rmpeer'} {hosts}"
+
+
 def join_names(names: Sequence[str], limit: int = 4) -> str:
     """Join the first ``limit`` names for a message, and count the others."""
     more = f" and {len(names) - limit} more" if len(names) > limit else ""

@@ -19,7 +19,7 @@ _FILE_LOSSES = {
     IDENTITY_FILE: "nothing was lost, as the key was restored from its spare copy",
     SPARE_FILE: (
         "the key was lost, so this node is a new peer, and its former addresses stay reserved "
-        "until you remove the former peer with `meshnet rmpeer`"
+        "until you remove the former peer with `meshnet rmpeer` or `meshnet evict`"
     ),
     "life.json": "only the count of starts was lost",
     "targets.json": "the addresses added with `meshnet connect` were lost",

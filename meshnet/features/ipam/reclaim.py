@@ -24,7 +24,7 @@ from meshnet.features.ipam.owner_map import OwnerMap
 from meshnet.features.ipam.ownership import MAX_BATCH
 from meshnet.features.ipam.range_map import NO_OWNER
 from meshnet.ids import Network, PeerName
-from meshnet.troubles import Trouble
+from meshnet.troubles import Trouble, format_removal
 
 # Peer leases last hours or days, so infrequent checks suffice.
 CHECK_INTERVAL_S = 600.0
@@ -220,7 +220,8 @@ class Reclaimer:
         # Nicknames are untrusted remote input, so the suggested command uses peer names.
         nicknames = ", ".join(row["nickname"] for row in largest)
         names = " ".join(row["name"] for row in largest)
+        command = format_removal(names, is_locked=self._mesh.is_locked)
         return (
             f"{count} belong to unreachable hosts ({nicknames}): reconnect them, "
-            f"or run `meshnet rmpeer {names}` if they are permanently offline"
+            f"or run `{command}` if they are permanently offline"
         )

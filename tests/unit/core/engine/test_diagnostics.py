@@ -14,6 +14,7 @@ from meshnet.events import ContentIgnored, FloodLimited, LoopSuspected, PeerDisc
 from meshnet.ids import ENFORCES_POLICY, PROVISIONAL_MTU, TRANSIENT, Address
 from meshnet.testing import Cluster, Host
 from meshnet.troubles import Trouble, TroubleTable
+from support.locked_cluster import add_members, wait_until_converged
 from support.matrix import sample
 from support.samples import BROADCAST, OTHER_PSK, ethernet, mac
 
@@ -403,3 +404,13 @@ def test_mac_that_moves_during_a_storm_is_a_loop() -> None:
     watchers = list(map(Watcher, meshed(Cluster())))
     watchers[0].host.events += [FloodLimited(None), LoopSuspected(mac(1).hex(":"))]
     assert {trouble.id for trouble in move_mac(watchers, 20, 2.0)[0]} == {"flood", "loop"}
+
+
+def test_dead_member_of_a_locked_mesh_is_to_be_evicted(cluster: Cluster) -> None:
+    admin, member, dead = hosts = add_members(cluster, 3)
+    for host in hosts[1:]:
+        host.connect(admin)
+    wait_until_converged(hosts)
+    dead.crash()
+    for host in admin, member:
+        assert Watcher(host).only().command == "meshnet evict host2"
