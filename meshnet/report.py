@@ -41,8 +41,8 @@ class GoneReport(TypedDict):
 class PeerReport(TypedDict):
     """One known peer, with the ``connections`` that it announces. ``gone`` is null if reachable.
 
-    ``overlay_addresses`` are its host's addresses, without containers, as learned from ARP and
-    neighbour discovery. A released address stays listed until the peer restarts. ``version`` is
+    ``overlay_addresses`` are its host's addresses, without containers. A node takes them from the
+    host's endpoint record. Otherwise they are from ARP and ND, and may be released. ``version`` is
     empty if the peer's release does not announce it. ``role`` is null unless the mesh is locked;
     ``nickname`` is then the admitted one.
     """

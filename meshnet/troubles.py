@@ -155,7 +155,7 @@ def _limit_troubles(troubles: Iterable[Trouble], known: Container[_Key]) -> dict
 
 
 def format_removal(hosts: object, *, is_locked: bool) -> str:
-    """Return the command that removes dead hosts. In a locked mesh, `rmpeer` leaves them members."""
+    """Return the command that removes dead hosts. `rmpeer` would leave them in a roster."""
     return f"meshnet {'evict' if is_locked else 'rmpeer'} {hosts}"
 
 

@@ -16,6 +16,7 @@ from meshnet.aio.net.sockets import listen_tcp
 from meshnet.errors import ConfigError, MeshError, reason_of, sole
 from meshnet.feature import Feature, Node, Parts, Shared
 from meshnet.features import BUILT_IN
+from meshnet.features.endpoints import endpoints_of
 from meshnet.ids import join_host_port
 from meshnet.node.host_report import build_node_report
 from meshnet.settings.setting import Setting, Settings
@@ -165,6 +166,8 @@ class FeatureSupervisor:
     def report(self) -> Report:
         """Build the node's report, with each feature's section under the feature's name."""
         report = build_node_report(self.mesh, self._get_networks())
+        if (endpoints := self.shared(endpoints_of).running) is not None:
+            endpoints.correct_host_addresses(report["peers"])
         for name, parts in self._parts.items():
             if parts.report is not None:
                 try:

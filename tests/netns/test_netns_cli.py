@@ -8,7 +8,8 @@ import pytest
 
 import meshnet as package
 from meshnet.cli.lab.mesh import LabHost, LabMesh
-from netns.tools import get_error_line, get_report, meshnet, parse_json_output, wait_until
+from netns.containers import BRIDGE
+from netns.tools import get_error_line, get_report, meshnet, parse_json_output, pings, wait_until
 
 QUERY_COMMANDS = ("status", "peers", "connections", "targets", "report")
 
@@ -165,3 +166,19 @@ def test_help_is_printed(arguments: tuple[str, ...]) -> None:
     result = meshnet(*arguments)
     assert result.returncode == 0
     assert "Usage:" in result.stdout
+
+
+def test_status_lists_no_address_that_a_host_has_only_borrowed(site) -> None:
+    one, other = site.pair()
+    borrowed, own = "10.32.200.9", other.address()
+    other.namespace.ip(f"addr add {borrowed}/12 dev {BRIDGE}")
+    other.namespace.run("arping", "-c1", "-U", "-I", BRIDGE, borrowed)
+    wait_until(lambda: pings(other.namespace, one.address(), "-I", borrowed), 10, "its use")
+    other.namespace.ip(f"addr del {borrowed}/12 dev {BRIDGE}")
+    name = other.report()["name"]
+
+    def list_addresses() -> list[str]:
+        [row] = (each for each in one.report()["peers"] if each["name"] == name)
+        return [each for each in row["overlay_addresses"] if "." in each]
+
+    wait_until(lambda: list_addresses() == [own], 10, "only the host's own address")

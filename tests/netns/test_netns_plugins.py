@@ -230,7 +230,8 @@ def test_container_with_a_published_port_joins_a_second_network(two, plugin, hos
         name, interface = f"net{number}", f"eth{number}"
         if plugin == "cni":
             ports = {"portMappings": [{"hostPort": host_port, "containerPort": 80}]}
-            return cni(host, "ADD", box, interface=interface, name=name, runtimeConfig=ports)[0]
+            variables = {"CNI_IFNAME": interface}
+            return cni(host, "ADD", box, name=name, variables=variables, runtimeConfig=ports)[0]
         ports = [{"host_port": host_port, "container_port": 80, "protocol": "tcp", "range": 1}]
         network = {"name": name, "options": {"api": str(host.api)}}
         options = {"interface_name": interface}

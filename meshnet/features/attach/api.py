@@ -491,7 +491,8 @@ def _collect_warnings(body: AttachBody, attachment: Attachment, ports: Ports) ->
         yield "the container gets no default route, as this host has no IPv4 address in its subnet"
     if body.published and attachment.gateway is None:
         if not ports.is_published_by_sibling(body.published, attachment.id):
-            yield "the container's ports are not published, as its default route is not via the mesh"
+            cause = "its default route is not via the mesh"
+            yield f"the container's ports are not published, as {cause}"
     elif body.published:
         versions = {gateway.version for gateway, _ in ports.list_default_routes(attachment)}
         for address in {each.host_address for each in body.published} - {""}:

@@ -89,7 +89,7 @@ class NetworkDriver:
         self._networks = networks
         self._ipam = ipam
         self._options_by_port: dict[str, Mapping[str, Any]] = {}
-        """The options that a Join request lacks. Refusing one would keep existing containers down."""
+        """The options, which a Join request lacks. A refusal would keep containers down."""
         self._has_dst_name = False
         self._is_version_needed = asyncio.Event()
         self.starting: asyncio.Queue[ContainerPreviewer] = asyncio.Queue()
