@@ -279,6 +279,15 @@ def test_large_response_travels_in_runs_on_the_link(force_tcp: bool) -> None:
     assert len(transfer.one.events_of(MessageReceived)) < 100
 
 
+@pytest.mark.slow
+def test_slow_line_gets_no_runs_even_if_its_acks_arrive_together() -> None:
+    transfer = Transfer()
+    transfer.cluster.impair(rate_bytes_per_s=10e6 / 8)
+    transfer.run_until(lambda: transfer.call.response.next_number > 50)
+    transfer.cluster.run_for(20 * BUSY_S)
+    assert transfer.finish() == 0
+
+
 def test_large_response_needs_no_link() -> None:
     assert Transfer(is_relayed=True).finish() == 0
 
