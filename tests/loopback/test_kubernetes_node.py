@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 import pytest
 from click.testing import CliRunner
+from prometheus_client.parser import text_string_to_metric_families
 
 from meshnet.cli.render import create_console, render_details
 from meshnet.containers.labels import POD_NAME, POD_NAMESPACE, POD_UID
@@ -23,7 +24,7 @@ from meshnet.features.kubernetes import event_queue, health, lifecycle, node_sta
 from meshnet.features.kubernetes.api.errors import ApiStatusError, ApiUnreachableError
 from meshnet.features.kubernetes.cluster import Cluster
 from meshnet.features.kubernetes.pods import run_pod_metadata
-from meshnet.features.metrics.exposition import MeshCollector
+from meshnet.features.metrics.exposition import MetricsFormatter
 from meshnet.node.feature_supervisor import FeatureSupervisor
 from meshnet.settings.core import STATE_DIR
 from meshnet.troubles import Trouble
@@ -204,7 +205,8 @@ def test_records_outlast_an_outage_and_a_restart_of_the_helper(server, tmp_path)
             await until(lambda: len(list_events(server, "kubernetes-api-unavailable")) == 2)
 
             await until(lambda: all(each.is_synced for each in cluster.watches.values()))
-            families = MeshCollector(node.report, node.features).collect()
+            text = MetricsFormatter(node.features).format(node.report())
+            families = text_string_to_metric_families(text)
             (objects,) = (each for each in families if each.name == "meshnet_kubernetes_objects")
             counts = {each.labels["resource"]: each.value for each in objects.samples}
             assert counts == {"nodes": 1, "pods": 0, "namespaces": 1, "networkpolicies": 0}

@@ -3,6 +3,7 @@ counts."""
 
 import asyncio
 import contextlib
+import math
 import re
 import shutil
 import socket
@@ -15,6 +16,8 @@ from unittest import mock
 
 import pytest
 from attrs import evolve
+from prometheus_client import ProcessCollector
+from prometheus_client.openmetrics import parser as openmetrics
 from prometheus_client.parser import text_string_to_metric_families
 
 from meshnet import Mesh, MeshConfig
@@ -27,7 +30,7 @@ from meshnet.core.topology.records import TOPOLOGY
 from meshnet.errors import CloseCode, DropReason, FastPathError, TapError
 from meshnet.feature import Feature, Metric, Parts
 from meshnet.features import load
-from meshnet.features.metrics.exposition import MeshCollector, build_metrics_routes
+from meshnet.features.metrics.exposition import MetricsFormatter, build_metrics_routes
 from meshnet.features.metrics.table import MAX_PEER_SERIES, METRICS
 from meshnet.http.messages import Request
 from meshnet.ids import Endpoint, network_id
@@ -646,7 +649,8 @@ def test_number_of_per_peer_series_is_limited() -> None:
             }
 
         report["connections"] = [row(number) for number in range(MAX_PEER_SERIES + 50)]
-        families = {metric.name: metric for metric in MeshCollector(lambda: report).collect()}
+        text = MetricsFormatter().format(report)
+        families = {metric.name: metric for metric in text_string_to_metric_families(text)}
         assert len(families["meshnet_peer_rtt_seconds"].samples) == MAX_PEER_SERIES
         direct = [
             s.value for s in families["meshnet_sessions"].samples if s.labels["path"] == "direct"
@@ -661,6 +665,48 @@ def test_openmetrics_is_served_on_request() -> None:
         async with local_mesh(psk=PSK) as mesh:
             text = await scrape(mesh, "application/openmetrics-text; version=1.0.0")
             assert text.endswith("# EOF\n")
+            families = openmetrics.text_string_to_metric_families(text)
+            served = {sample.name for family in families for sample in family.samples}
+            assert served == {name for name, _ in await scrape_samples(mesh)}
+
+    asyncio.run(test())
+
+
+@pytest.mark.parametrize("is_openmetrics", [False, True])
+def test_names_texts_and_numbers_of_a_feature_reach_the_parser(is_openmetrics: bool) -> None:
+    odd = 'a "b" \\n\n} 1\n# EOF \u00e9'
+    numbers = {odd: 2.0**70, "high": math.inf, "small": 1e-9}
+    samples = [((key,), value) for key, value in numbers.items()]
+    metric = Metric("own.calls_total", "counter", odd, lambda _: samples, ("the-key",))
+    feature = Feature("own", metrics=[metric])
+
+    async def format_metrics() -> str:
+        async with local_mesh() as mesh:
+            report = {**mesh.report(), "own": {}}
+            return MetricsFormatter([feature]).format(report, is_openmetrics=is_openmetrics)
+
+    parse = (
+        openmetrics.text_string_to_metric_families
+        if is_openmetrics
+        else text_string_to_metric_families
+    )
+    [family] = (each for each in parse(asyncio.run(format_metrics())) if each.name == "own_calls")
+    assert (family.type, family.documentation) == ("counter", odd)
+    assert {each.name for each in family.samples} == {"own_calls_total"}
+    assert {each.labels["the_key"]: each.value for each in family.samples} == numbers
+
+
+def test_process_metrics_agree_with_those_of_the_official_client() -> None:
+    async def test() -> None:
+        async with local_mesh() as mesh:
+            values = await scrape_samples(mesh)
+            families = ProcessCollector(registry=None).collect()
+        expected = {sample.name: sample.value for each in families for sample in each.samples}
+        assert len(expected) == 6
+        for name, value in expected.items():
+            # The client rounds the time of the boot to a second.
+            tolerance = 2 if name == "process_start_time_seconds" else value / 5
+            assert values[name, ()] == pytest.approx(value, abs=tolerance), name
 
     asyncio.run(test())
 
@@ -722,8 +768,8 @@ def test_failing_feature_metric_does_not_hide_others(caplog: pytest.LogCaptureFi
     async def collect() -> set[str]:
         async with local_mesh() as mesh:
             report = {**mesh.report(), "own": {"count": 1}}
-            collector = MeshCollector(lambda: report, [feature])
-            return {family.name for _ in range(2) for family in collector.collect()}
+            formatter = MetricsFormatter([feature])
+            return {name for _ in range(2) for name, _ in parse_samples(formatter.format(report))}
 
     names = asyncio.run(collect())
     assert "good" in names
