@@ -4,6 +4,7 @@ The tests call `Reflector.run_once` themselves, so they never wait for its backo
 """
 
 from collections.abc import Callable, Iterator
+from http.server import BaseHTTPRequestHandler
 
 import pytest
 
@@ -216,6 +217,33 @@ def test_update_with_a_stale_resource_version_conflicts(server, api):
     with pytest.raises(ApiStatusError) as raised:
         api.request("PUT", SECRET, secret | {"data": {"key": "Yg=="}})
     assert raised.value.status == 409
+
+
+def test_connection_is_reused_until_the_server_closes_it(server, api):
+    for _ in range(3):
+        api.request("GET", "/api/v1/nodes/a")
+    assert server.tls_context.session_stats()["accept"] == 1
+    server.interrupt()
+    server.start()
+    assert api.request("GET", "/api/v1/nodes/a")["kind"] == "Node"
+
+
+def test_abandoned_watch_does_not_affect_the_next_request(server, api):
+    server.ends_idle_watches = False
+    with api.watch("/api/v1/nodes", {"resourceVersion": "1"}, 10) as events:
+        next(events)
+    assert api.request("GET", "/api/v1/nodes/a")["kind"] == "Node"
+
+
+def test_truncated_page_is_an_error(api, monkeypatch):
+    def announce_more(handler, name, value):
+        handler.close_connection = True
+        send_header(handler, name, int(value) + 1 if name == "Content-Length" else value)
+
+    send_header = BaseHTTPRequestHandler.send_header
+    monkeypatch.setattr(BaseHTTPRequestHandler, "send_header", announce_more)
+    with pytest.raises(ApiUnreachableError):
+        api.read_page("/api/v1/nodes", {}, 10)
 
 
 def test_proxy_variables_are_ignored(server, tmp_path, monkeypatch):

@@ -35,7 +35,7 @@ lazy from meshnet.settings.core import OWNER, TOKENS
 SERVICE_ACCOUNT_DIR = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 NOT_LOCKABLE = "the Kubernetes add-on does not support a locked mesh"
 """Every Node can replace the add-on's Secret, so the cluster proves nothing about a host's key."""
-_EXTRA_MODULES = ("httpcore2", "msgspec", "yaml")
+_EXTRA_MODULES = ("msgspec", "yaml")
 
 
 def _parse_namespace(text: str) -> tuple[str, ...]:

@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import contextlib
 import json
+import select
 import socket
 import ssl
 import threading
+import time
 import zlib
 from collections.abc import Iterator, Mapping
 from http import HTTPStatus
+from http.client import HTTPException, HTTPResponse, HTTPSConnection, IncompleteRead
 from pathlib import Path
-from typing import Any, Self
-from urllib.parse import quote, urlencode
-
-import httpcore2
+from typing import Any, NamedTuple, Self
+from urllib.parse import quote, urlencode, urlsplit
 
 from meshnet.errors import ConfigError
 from meshnet.features.kubernetes import SERVICE_ACCOUNT_DIR
@@ -38,16 +39,25 @@ MAX_EVENT_BYTES = 16 * 2**20
 MAX_RETRY_AFTER_S = 300.0
 _MAX_MESSAGE_CHARACTERS = 400
 _MAX_IDLE_S = 5.0
+_READ_BYTES = 64 * 1024
 # A caller's path may end in a query, and may contain escapes.
 _URL_DELIMITERS = "/?&=,:%+"
-_TRANSPORT_ERRORS = (
-    httpcore2.NetworkError,
-    httpcore2.ProtocolError,
-    httpcore2.TimeoutException,
-    zlib.error,
-)
 
 Query = Mapping[str, str | int]
+
+
+class _IdleConnection(NamedTuple):
+    """A connection that awaits its next request, and the CA bundle that verified it."""
+
+    connection: HTTPSConnection
+    bundle: str
+    expires_at: float
+
+    def is_usable(self, bundle: str) -> bool:
+        """Return True if the connection is current, and the server has not closed it."""
+        poller = select.poll()
+        poller.register(self.connection.sock, select.POLLIN)
+        return bundle == self.bundle and time.monotonic() < self.expires_at and not poller.poll(0)
 
 
 class KubernetesApi:
@@ -70,16 +80,18 @@ class KubernetesApi:
         self.server = find_server_url(server)
         self._credentials = credentials
         self._timeout_s = timeout_s
+        self._url = urlsplit(self.server)
         self._lock = threading.Lock()
-        self._pools: dict[str, httpcore2.ConnectionPool] = {}
-        """A connection pool per CA bundle. A superseded pool may still serve a watch."""
+        self._idle: list[_IdleConnection] = []
+        self._contexts: dict[str, ssl.SSLContext] = {}
+        """The TLS context of each CA bundle."""
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
-        for pool in self._pools.values():
-            pool.close()
+        while self._idle:
+            self._idle.pop().connection.close()
 
     @property
     def namespace(self) -> str:
@@ -91,7 +103,10 @@ class KubernetesApi:
 
         PATCH sends a strategic merge patch.
         """
-        with self._open(method, path, {}, body, self._timeout_s) as response:
+        with (
+            self._open(method, path, {}, body, self._timeout_s) as response,
+            self._translate_errors(),
+        ):
             content = b"".join(_iter_body(response))
         try:
             return json.loads(content)
@@ -100,7 +115,7 @@ class KubernetesApi:
 
     def read_page(self, path: str, query: Query, timeout_s: float) -> bytes:
         """Return one page of a list, undecoded."""
-        with self._open("GET", path, query, None, timeout_s) as response:
+        with self._open("GET", path, query, None, timeout_s) as response, self._translate_errors():
             return b"".join(_iter_body(response))
 
     @contextlib.contextmanager
@@ -113,9 +128,16 @@ class KubernetesApi:
         """Return the error for a request that got no valid response, for ``reason``."""
         return ApiUnreachableError(f"cannot reach the API server at {self.server}: {reason}")
 
-    def _iter_lines(self, response: httpcore2.Response) -> Iterator[bytes]:
+    @contextlib.contextmanager
+    def _translate_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except (OSError, HTTPException, UnicodeError, zlib.error) as error:
+            raise self.build_unreachable_error(str(error) or type(error).__name__) from error
+
+    def _iter_lines(self, response: HTTPResponse) -> Iterator[bytes]:
         rest = b""
-        with contextlib.suppress(httpcore2.ReadTimeout):
+        with self._translate_errors(), contextlib.suppress(TimeoutError):
             for chunk in _iter_body(response):
                 *lines, rest = (rest + chunk).split(b"\n")
                 yield from filter(None, lines)
@@ -125,42 +147,47 @@ class KubernetesApi:
     @contextlib.contextmanager
     def _open(
         self, method: str, path: str, query: Query, body: object, timeout_s: float
-    ) -> Iterator[httpcore2.Response]:
-        url = self.server + quote(path, safe=_URL_DELIMITERS)
+    ) -> Iterator[HTTPResponse]:
+        target = self._url.path + quote(path, safe=_URL_DELIMITERS)
         if query:
-            url += f"?{urlencode(query)}"
+            target += f"?{urlencode(query)}"
         subtype = "strategic-merge-patch+json" if method == "PATCH" else "json"
-        headers = [
-            ("Accept", "application/json"),
-            ("Accept-Encoding", "gzip"),
-            ("Authorization", f"Bearer {read_credential(self._credentials, 'token')}"),
-            ("Content-Type", f"application/{subtype}"),
-            ("User-Agent", f"meshnet/{__version__}"),
-        ]
+        headers = {
+            "Accept": "application/json",
+            "Accept-Encoding": "gzip",
+            "Authorization": f"Bearer {read_credential(self._credentials, 'token')}",
+            "Content-Type": f"application/{subtype}",
+            "User-Agent": f"meshnet/{__version__}",
+        }
         content = None if body is None else json.dumps(body).encode()
-        timeouts = dict.fromkeys(("read", "write", "pool"), timeout_s)
-        timeouts["connect"] = min(timeout_s, _CONNECT_TIMEOUT_S)
-        try:
-            with self._select_pool().stream(
-                method, url, headers=headers, content=content, extensions={"timeout": timeouts}
-            ) as response:
+        bundle = read_credential(self._credentials, "ca.crt")
+        with contextlib.ExitStack() as closer:
+            with self._translate_errors():
+                connection = self._take_connection(bundle)
+                closer.callback(connection.close)
+                _connect(connection, timeout_s)
+                connection.request(method, target, content, headers)
+                response = closer.enter_context(connection.getresponse())
                 if not HTTPStatus.OK <= response.status < HTTPStatus.MULTIPLE_CHOICES:
                     raise _build_status_error(f"{method} {path}", response)
-                yield response
-        except _TRANSPORT_ERRORS as error:
-            raise self.build_unreachable_error(str(error) or type(error).__name__) from error
+            yield response
+            if response.isclosed() and not response.will_close:  # The whole body was read.
+                closer.pop_all()
+                with self._lock:
+                    expires_at = time.monotonic() + _MAX_IDLE_S
+                    self._idle.append(_IdleConnection(connection, bundle, expires_at))
 
-    def _select_pool(self) -> httpcore2.ConnectionPool:
-        bundle = read_credential(self._credentials, "ca.crt")
+    def _take_connection(self, bundle: str) -> HTTPSConnection:
+        """Return an idle connection, or else a new one that is not connected yet."""
         with self._lock:
-            if bundle not in self._pools:
-                self._pools[bundle] = httpcore2.ConnectionPool(
-                    self._create_tls_context(bundle),
-                    max_connections=None,  # Each watch holds one.
-                    keepalive_expiry=_MAX_IDLE_S,
-                    socket_options=_SOCKET_OPTIONS,
-                )
-            return self._pools[bundle]
+            while self._idle:
+                idle = self._idle.pop(0)
+                if idle.is_usable(bundle):
+                    return idle.connection
+                idle.connection.close()
+            if bundle not in self._contexts:
+                self._contexts[bundle] = self._create_tls_context(bundle)
+            return HTTPSConnection(self._url.netloc, context=self._contexts[bundle])
 
     def _create_tls_context(self, bundle: str) -> ssl.SSLContext:
         # `create_default_context` rejects older clusters' CAs, which lack key identifiers.
@@ -174,27 +201,34 @@ class KubernetesApi:
         return context
 
 
-def _get_header(response: httpcore2.Response, name: bytes) -> str:
-    values = (value for key, value in response.headers if key.lower() == name)
-    return next(values, b"").decode("latin-1")
+def _connect(connection: HTTPSConnection, timeout_s: float) -> None:
+    """Connect if necessary, and set the timeout of each read and write."""
+    if connection.sock is None:
+        connection.timeout = min(timeout_s, _CONNECT_TIMEOUT_S)
+        connection.connect()
+        for option in _SOCKET_OPTIONS:
+            connection.sock.setsockopt(*option)
+    connection.sock.settimeout(timeout_s)
 
 
-def _iter_body(response: httpcore2.Response) -> Iterator[bytes]:
+def _iter_body(response: HTTPResponse) -> Iterator[bytes]:
     """Yield the body's chunks, decompressed. The API server compresses large responses."""
-    if _get_header(response, b"content-encoding").lower() != "gzip":
-        return response.iter_stream()
+    is_compressed = response.getheader("Content-Encoding", "").lower() == "gzip"
     gzip = zlib.decompressobj(zlib.MAX_WBITS | 16)
-    return map(gzip.decompress, response.iter_stream())
+    while chunk := response.read1(_READ_BYTES):
+        yield gzip.decompress(chunk) if is_compressed else chunk
+    if response.length:  # `read1` detects only the truncation of a chunked body.
+        raise IncompleteRead(b"", response.length)
 
 
-def _build_status_error(operation: str, response: httpcore2.Response) -> ApiStatusError:
+def _build_status_error(operation: str, response: HTTPResponse) -> ApiStatusError:
     """Build the error for a failed response, whose body is a Status unless a proxy sent it."""
     try:
         message = str(json.loads(b"".join(_iter_body(response)))["message"])
     except ValueError, LookupError, TypeError:
-        message = response.extensions["reason_phrase"].decode("ascii", "ignore")
+        message = response.reason
     message = " ".join(message[:_MAX_MESSAGE_CHARACTERS].split())
-    delay = _get_header(response, b"retry-after")
+    delay = response.getheader("Retry-After", "")
     return ApiStatusError(
         response.status,
         f"{operation} failed with status {response.status}: {message}",

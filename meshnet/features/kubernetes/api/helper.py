@@ -18,7 +18,6 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
 from http import HTTPStatus
 from pathlib import Path
 from typing import Any, NoReturn
@@ -54,6 +53,7 @@ NETWORK_POLICIES = Resource(
 
 # Each of the node's tasks has at most one request in flight.
 _MAX_CONCURRENT_REQUESTS = 8
+_request_slots = threading.Semaphore(_MAX_CONCURRENT_REQUESTS)
 # A watch's counters change with every pod in the cluster, so the node receives them in batches.
 _COUNTER_INTERVAL_S = 1.0
 
@@ -242,10 +242,11 @@ def _flush_counters(forwarders: list[_Forwarder[Any]]) -> NoReturn:
 
 
 def _execute(api: KubernetesApi, request: Request, node: _NodeConnection) -> None:
-    if time.monotonic() >= request.deadline:
-        return
     try:
-        body = api.request(request.method, request.path, json.loads(request.body))
+        with _request_slots:
+            if time.monotonic() >= request.deadline:
+                return
+            body = api.request(request.method, request.path, json.loads(request.body))
     except ApiStatusError as error:
         node.send(Response(request.id, "", str(error), error.status, error.retry_after_s))
     except MeshError as error:
@@ -280,25 +281,23 @@ def main(fd: str, node_name: str, server: str, credentials: str, *resources: str
             threading.Thread(target=_reflect, args=[reflector, retry], daemon=True).start()
     threading.Thread(target=_flush_counters, args=[forwarders], daemon=True).start()
     services: ServiceFeed | None = None
-    with ThreadPoolExecutor(_MAX_CONCURRENT_REQUESTS) as pool:
-        for line in node.lines:
-            match CODEC.parse(line):
-                case Request() as request:
-                    # The callback logs an unexpected exception, which the future would hide.
-                    pool.submit(_execute, api, request, node).add_done_callback(Future.result)
-                case messages.Pull(subscription):
-                    feed.handle_pull(subscription)
-                case messages.Barrier() as barrier:
-                    feed.handle_barrier(barrier)
-                case messages.WatchServices(subscription):
-                    if services is not None:
-                        services.stop()
-                    services = ServiceFeed(api, subscription, node.send) if subscription else None
-                    if services is not None:
-                        services.start()
-                case messages.Retry():
-                    for retry in retries:
-                        retry.set()
+    for line in node.lines:
+        match CODEC.parse(line):
+            case Request() as request:
+                threading.Thread(target=_execute, args=[api, request, node], daemon=True).start()
+            case messages.Pull(subscription):
+                feed.handle_pull(subscription)
+            case messages.Barrier() as barrier:
+                feed.handle_barrier(barrier)
+            case messages.WatchServices(subscription):
+                if services is not None:
+                    services.stop()
+                services = ServiceFeed(api, subscription, node.send) if subscription else None
+                if services is not None:
+                    services.start()
+            case messages.Retry():
+                for retry in retries:
+                    retry.set()
 
 
 if __name__ == "__main__":
