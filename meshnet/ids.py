@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import hashlib
 import ipaddress
+from _blake2 import blake2b  # hashlib would load OpenSSL, which costs a helper process 0.8 MiB.
 from string import ascii_letters, digits
 from typing import NamedTuple, Self
 
@@ -57,7 +57,7 @@ class PeerName(bytes):
     @classmethod
     def of(cls, public_key: bytes) -> Self:
         """Derive the peer name from a 32-byte Ed25519 public key."""
-        return cls(hashlib.blake2b(public_key, digest_size=PEER_NAME_BYTES).digest())
+        return cls(blake2b(public_key, digest_size=PEER_NAME_BYTES).digest())
 
     @classmethod
     def parse(cls, text: str) -> Self:
@@ -246,7 +246,7 @@ def network_id(network: str) -> bytes:
 
     It is unauthenticated, so it only guards against misconfiguration; the PSK keeps attackers out.
     """
-    return hashlib.blake2b(
+    return blake2b(
         network.encode(), digest_size=NETWORK_ID_BYTES, person=b"meshnet-network"
     ).digest()
 
@@ -256,7 +256,7 @@ def mac_of(peer: PeerName) -> bytes:
 
     It is a locally administered unicast address (IEEE 802: bit 1 set, bit 0 clear in octet 0).
     """
-    digest = bytearray(hashlib.blake2b(peer, digest_size=6, person=b"meshnet-tap-mac").digest())
+    digest = bytearray(blake2b(peer, digest_size=6, person=b"meshnet-tap-mac").digest())
     digest[0] = (digest[0] & 0xFC) | 0x02
     return bytes(digest)
 

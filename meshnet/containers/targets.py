@@ -5,11 +5,11 @@ from __future__ import annotations
 import contextlib
 import json
 import re
-import shutil
 import subprocess
 from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
+lazy import shutil
 
 from meshnet.containers.labels import (
     ContainerDescription,

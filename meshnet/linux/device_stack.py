@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
 
-from meshnet.linux.bridge import is_node_device
 from meshnet.linux.links import VETH, Link, parse_link_message
+lazy from meshnet.linux.bridge import is_node_device
 
 _VRF = "vrf"
 

@@ -7,8 +7,8 @@ passes once in 2**64 rather than 2**32. Corruption of the last group looks like 
 
 from __future__ import annotations
 
-import hashlib
 import struct
+from _blake2 import blake2b  # See `meshnet.ids`.
 from collections.abc import Sequence
 
 from meshnet.errors import LocalProtocolError
@@ -181,7 +181,7 @@ def _split(body: bytes) -> list[bytes]:
 
 
 def _checksum(header: bytes, *body: bytes) -> bytes:
-    digest = hashlib.blake2b(header, digest_size=CHECKSUM_BYTES)
+    digest = blake2b(header, digest_size=CHECKSUM_BYTES)
     for chunk in body:
         digest.update(chunk)
     return digest.digest()

@@ -29,14 +29,12 @@ print(settings.plan.variables["MESHNET_NICKNAME"], *sys.modules)
     nickname, *modules = result.stdout.split()
     assert nickname == "n1"
     assert {"asyncio", "attrs", "nacl", "ssl", "meshnet.core"}.isdisjoint(modules)
+    assert {"hashlib", "shutil", "meshnet.report"}.isdisjoint(modules)
 
 
-def test_a_child_returns_its_result_on_a_python_without_memfd_create():
-    code = """
-vars(os).pop("memfd_create", None)
-print(call_in_child(lambda: 6 * 7))
-"""
-    assert run_python("-c", PRELUDE + code).stdout == "42\n"
+def test_a_child_returns_a_result_that_exceeds_the_capacity_of_a_pipe():
+    code = "print(len(call_in_child(lambda: bytes(1_000_000))))"
+    assert run_python("-c", PRELUDE + code).stdout == "1000000\n"
 
 
 @pytest.mark.slow

@@ -88,6 +88,20 @@ def test_the_client_needs_no_event_loop() -> None:
 
 def test_firewall_and_helper_processes_do_not_import_shutil() -> None:
     """shutil loads three compression libraries, which cost 0.7 MiB."""
-    modules = "meshnet.node.run, meshnet.features.firewall.service, meshnet.aio.process.helper"
+    modules = "meshnet.node.run, meshnet.features.firewall.service, meshnet.features.attach.ports"
+    modules += ", meshnet.aio.process.helper"
     code = f"import sys, {modules}; sys.exit('shutil' in sys.modules)"
+    subprocess.run([sys.executable, "-c", code], check=True)
+
+
+@pytest.mark.parametrize(
+    ("module", "costly"),
+    [
+        ("meshnet.features.policy.enforcer.server", "hashlib"),
+        ("meshnet.features.kubernetes.api.helper", "logging"),
+        ("meshnet.features.metrics.exposition", "http.client"),
+    ],
+)
+def test_process_of_a_pod_does_not_import_a_costly_module(module: str, costly: str) -> None:
+    code = f"import sys, {module}; sys.exit({costly!r} in sys.modules)"
     subprocess.run([sys.executable, "-c", code], check=True)

@@ -6,11 +6,11 @@ import asyncio
 import os
 import signal
 from collections.abc import Collection, Mapping, Sequence
-from pathlib import Path
 from types import TracebackType
 from typing import Self
 
 from meshnet._platform import require_linux
+from meshnet._util.programs import is_installed
 from meshnet.aio.loop_check import Loop, require_own_loop
 from meshnet.aio.process.child import ChildProcess
 from meshnet.aio.process.supervisor import ProcessReport, Supervisor
@@ -58,7 +58,7 @@ class HelperProcess:
         require_linux("HelperProcess")
         if self._supervisor is not None:
             raise LocalProtocolError(f"{self.name} is already started; use another HelperProcess")
-        if not self._command or not _is_installed(self._command[0]):
+        if not self._command or not is_installed(self._command[0]):
             program = " ".join(self._command[:1])
             raise ConfigError(f"{self.name}: program {program!r} not found; install it")
         supervisor = Supervisor(self.name, self._start)
@@ -122,14 +122,6 @@ class HelperProcess:
     def _terminate(self) -> None:
         if self._process is not None:
             self._process.terminate()
-
-
-def _is_installed(program: str) -> bool:
-    """Return True if ``program`` is executable. `shutil.which` would cost the node 0.7 MiB."""
-    paths = (
-        [Path(program)] if "/" in program else [Path(each, program) for each in os.get_exec_path()]
-    )
-    return any(os.access(path, os.X_OK) and path.is_file() for path in paths)
 
 
 class _KillSwitch:

@@ -8,7 +8,6 @@ An SA uses the offload only if the kernel had it when the SA was added.
 from __future__ import annotations
 
 import contextlib
-import gzip
 import os
 from pathlib import Path
 
@@ -40,6 +39,8 @@ def find_offload_risk() -> str:
 
 
 def _read_lines(path: Path) -> set[bytes]:
+    import gzip
+
     with contextlib.suppress(OSError):
         data = path.read_bytes()
         return set((gzip.decompress(data) if path.suffix == ".gz" else data).splitlines())

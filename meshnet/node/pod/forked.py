@@ -11,7 +11,6 @@ from collections.abc import Callable
 from typing import BinaryIO, NoReturn, cast
 
 from meshnet.errors import MeshError
-from meshnet.node.pod.anonymous_file import open_anonymous_file
 
 
 def call_in_child[T](function: Callable[[], T]) -> T:
@@ -19,14 +18,16 @@ def call_in_child[T](function: Callable[[], T]) -> T:
 
     Raises the function's MeshError, OSError or SystemExit, or ChildProcessError after a crash.
     """
-    with open_anonymous_file("outcome") as file:
-        pid = os.fork()
-        if pid == 0:
-            _run_child(function, file)
-        if status := os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]):
-            raise ChildProcessError(f"a child process of the launcher failed with status {status}")
-        file.seek(0)
-        outcome = pickle.load(file)
+    read_end, write_end = os.pipe()
+    with os.fdopen(read_end, "rb") as reader:
+        with os.fdopen(write_end, "wb") as writer:
+            pid = os.fork()
+            if pid == 0:
+                _run_child(function, writer)
+        pickled = reader.read()
+    if status := os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]):
+        raise ChildProcessError(f"a child process of the launcher failed with status {status}")
+    outcome = pickle.loads(pickled)
     if isinstance(outcome, BaseException):
         raise outcome
     return cast("T", outcome)

@@ -24,16 +24,15 @@ from meshnet.client import Client
 from meshnet.errors import ApiError, MeshError, StateError
 from meshnet.features.ipam import HOST
 from meshnet.features.kubernetes.pod_layout import FORMER_CLUSTER_FILE, GRACE_PERIOD_S
-from meshnet.node.pod.anonymous_file import open_anonymous_file
 from meshnet.node.pod.forked import call_in_child
 from meshnet.node.pod.init import Child, Init
 from meshnet.node.pod.paths import get_marker_path
 from meshnet.node.pod.succession import Succession
 from meshnet.settings.exit_status import EXIT_FAILURE, EXIT_REPLACED, EXIT_USAGE
-from meshnet.store.identity import IDENTITY_FILE
 from meshnet.troubles import Trouble
 from meshnet.values import Value
 lazy from meshnet.node.pod.cleanup import remove_former_mesh
+lazy from meshnet.store.identity import IDENTITY_FILE
 
 # The container exits once the node has crashed this often within the window.
 MAX_CRASHES = 5
@@ -124,7 +123,7 @@ class Launcher:
 
     def run(self) -> int:
         """Run until the container is to exit; return its status. Raises MeshError or OSError."""
-        self._check_for_foreign_node()
+        call_in_child(self._check_for_foreign_node)
         if (blocker := self._find_blocker()) is not None:
             self._wait_during(blocker, lambda: self._find_blocker() is not None)
         while not self._init.is_stopping:
@@ -201,7 +200,10 @@ class Launcher:
 
     def _run_bootstrap(self) -> tuple[int, Mapping[str, str]]:
         """Run the bootstrap, and return the container's exit status and the node's variables."""
-        with open_anonymous_file("bootstrap") as output:
+        path = self._plan.pod_dir / "bootstrap"
+        path.touch(0o600)  # The output includes the mesh's key.
+        with path.open("w+b") as output:
+            path.unlink()
             child = self._init.spawn(
                 self._plan.bootstrap, self._plan.variables, stdout=output.fileno()
             )
