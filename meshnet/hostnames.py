@@ -84,6 +84,16 @@ def is_in_domain(name: str, domain: str) -> bool:
     return f".{name}".endswith(f".{domain}")
 
 
+def list_patterns(name: str) -> list[str]:
+    """Return ``name`` and each wildcard that matches it.
+
+    >>> list_patterns("api.example.com")
+    ['api.example.com', '*.example.com', '*.com']
+    """
+    labels = name.split(".")
+    return [name, *(".".join(("*", *labels[start:])) for start in range(1, len(labels)))]
+
+
 def split_labels(name: str) -> Labels:
     return tuple(name.encode().lower().split(b"."))
 

@@ -24,6 +24,8 @@ EXTENDED_CHECKS = 1 << 7
 """The capability of a node that runs extended health checks (wire.md section 6.14)."""
 EPHEMERAL = 1 << 8
 """The capability bit of a host that is expected to vanish (wire.md section 6.4)."""
+OUTSIDE_RULES = 1 << 14
+"""The capability of a peer that reads rules for DNS names and `internet` (wire.md section 6.13)."""
 
 # The characters of RFC 1123 section 2.1, plus the underscore, which is common in practice.
 _LABEL_CHARS = ascii_letters + digits + "_-"

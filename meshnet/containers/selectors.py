@@ -13,6 +13,7 @@ from ipaddress import ip_interface
 from typing import NamedTuple
 
 from meshnet.containers.labels import is_publishable
+from meshnet.hostnames import is_loopback_name, is_valid_name
 from meshnet.ids import Network
 
 PROTOCOLS = {"tcp": 6, "udp": 17, "sctp": 132}
@@ -40,6 +41,9 @@ class PortRange(NamedTuple):
 
 Terms = tuple[tuple[str, str], ...]
 """A selector, as pairs of an attribute's key and value. It omits the default ``kind=container``."""
+RulePeer = Terms | Network | str
+"""A rule's ``from`` or ``to``. A string is `INTERNET`, a DNS name, or ``*.`` and a domain."""
+INTERNET = "internet"
 
 BUILT_IN_KEYS = (KIND, SERVICE, PROJECT, NAME, NETWORK, HOST, IS_POD)
 """The keys that do not name a label, in the order in which a selector is printed."""
@@ -172,20 +176,49 @@ def is_address_like(text: str) -> bool:
     return _ADDRESS_LIKE.fullmatch(text.strip()) is not None
 
 
+def parse_outside(text: str) -> str:
+    """Parse `INTERNET`, a DNS name or ``*.DOMAIN`` into lower case without a final dot."""
+    if text.strip().lower() == INTERNET:
+        return INTERNET
+    if not text.isascii():
+        raise ValueError("write an internationalised name in its ASCII form, with xn--")
+    name = text.strip().lower().removesuffix(".")
+    if ":" in name or "/" in name:
+        raise ValueError(
+            "write only the DNS name, without a scheme or path; the port goes in ports"
+        )
+    if "*" in name.removeprefix("*."):
+        raise ValueError("a wildcard must be the whole first label, as in *.example.com")
+    is_name = "." in name and is_valid_name(name.removeprefix("*."))
+    if not is_name or name.rpartition(".")[2].isdigit() or is_loopback_name(name):
+        raise ValueError(
+            "expected a selector such as service=web, an outside DNS name such as api.example.com, "
+            f"{INTERNET}, an address or a CIDR block; omit the key to allow any peer"
+        )
+    return name
+
+
+def parse_destination(text: str) -> RulePeer:
+    """Parse the ``to`` of a rule: what `parse_peer` or `parse_outside` accepts."""
+    return parse_peer(text) if "=" in text or is_address_like(text) else parse_outside(text)
+
+
 def parse_peer(text: str) -> Terms | Network:
-    """Parse the ``from`` or ``to`` of a rule: a selector, an IP address or a CIDR block."""
+    """Parse the ``from`` of a rule: a selector, an IP address or a CIDR block."""
     if is_address_like(text):
         return parse_network(text)
     if "=" not in text:
         raise ValueError(
-            "expected a selector such as service=web, an address or a CIDR block, but no DNS name; "
-            "omit the key to allow any peer"
+            "expected a selector such as service=web, an address or a CIDR block, but no DNS name "
+            f"or {INTERNET}, which only `to` accepts; omit the key to allow any peer"
         )
     return parse_selector(text)
 
 
-def format_peer(peer: Terms | Network) -> str:
-    """Format a selector or a CIDR block. A single address has no prefix length."""
+def format_peer(peer: RulePeer) -> str:
+    """Format a rule's peer. A single address has no prefix length."""
+    if isinstance(peer, str):
+        return peer
     if isinstance(peer, tuple):
         return format_selector(peer)
     return str(peer.network_address if peer.num_addresses == 1 else peer)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
+from functools import partial
 
 from meshnet.errors import PolicyError
 from meshnet.feature import Node
@@ -22,7 +23,7 @@ from meshnet.features.diagnose.model import (
 )
 from meshnet.features.diagnose.resolver import Resolver
 from meshnet.features.diagnose.routes import check_isolation, check_routes
-from meshnet.features.policy import FlowJudge, Member
+from meshnet.features.policy import Directory, FlowJudge, Member
 from meshnet.http.messages import BAD_REQUEST, Refused, Request
 from meshnet.ids import POLICIES, PeerName
 from meshnet.values import Value
@@ -88,7 +89,9 @@ async def _diagnose(node: Node, source: str, destination: str, timeout_s: float)
         findings["endpoint"] += checks.check_endpoints(evidence)
         findings["path"] += checks.check_paths(evidence)
         findings["mtu"] += checks.check_mtu(evidence)
-        findings["policy"] += await _test_policy(node, evidence, parsed.port, timeout_s)
+        findings["policy"] += await _test_policy(
+            node, evidence, resolver.directory, resolution.outside_name, parsed.port, timeout_s
+        )
         findings["policy"] += checks.check_guards(evidence)
         findings["firewall"] += checks.check_firewalls(evidence)
         findings["firewall"] += await check_isolation(node, evidence, resolver, timeout_s)
@@ -139,7 +142,7 @@ async def _gather_evidence(
 
 
 async def _test_policy(
-    node: Node, evidence: Evidence, port: int, timeout_s: float
+    node: Node, evidence: Evidence, directory: Directory, name: str, port: int, timeout_s: float
 ) -> list[Finding]:
     def may_have_policies(workload: Workload) -> bool:
         host = evidence.hosts[workload.peer]
@@ -163,8 +166,12 @@ async def _test_policy(
     async def judge(source: Workload) -> list[Finding]:
         member = Member(source.name, source.peer, source.entry.addresses)
         try:
-            report = await hosts.judge(member, members, evidence.protocol, port)
-            return list(checks.check_policy(report))
+            if name:
+                report = await hosts.judge_name(member, name, evidence.protocol, port)
+            else:
+                report = await hosts.judge(member, members, evidence.protocol, port)
+            narrow = partial(hosts.find_narrowest, directory=directory)
+            return list(checks.check_policy(report, narrow))
         except PolicyError as error:
             return [Finding("unknown", str(error), "not-reached")]
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from difflib import get_close_matches
 from ipaddress import ip_address
 
@@ -12,6 +13,7 @@ import attrs
 
 from meshnet.aio.tasks import iter_cooperatively
 from meshnet.containers.labels import POD_NAME, POD_NAMESPACE, POD_UID, find_project
+from meshnet.errors import PolicyError
 from meshnet.feature import Node
 from meshnet.features.diagnose.checks import report_health, report_unreachable
 from meshnet.features.diagnose.client import TIMEOUT_S, query_hosts
@@ -35,7 +37,7 @@ from meshnet.features.endpoints import (
     match_services,
 )
 from meshnet.features.ipam import PORT_ID_PREFIX, to_attachment_id
-from meshnet.features.policy import Directory
+from meshnet.features.policy import Directory, FlowJudge
 from meshnet.features.services import provide_services
 from meshnet.hostnames import is_loopback_name, strip_domain
 from meshnet.ids import Address, PeerName
@@ -65,6 +67,8 @@ class Resolution:
     """The destination's addresses if it is the client itself."""
     outside: list[Outside] = attrs.field(factory=list)
     """The destinations of which only the client's side can be checked."""
+    outside_name: str = ""
+    """The DNS name of those destinations, which each host may resolve differently."""
 
     def add(self, check: str, *findings: Finding) -> Resolution:
         self.findings[check] += findings
@@ -76,7 +80,7 @@ class Resolver:
 
     def __init__(self, node: Node, timeout_s: float = TIMEOUT_S) -> None:
         self._node, self._timeout_s = node, timeout_s
-        self._directory = Directory()
+        self.directory = Directory()
         self._workloads: list[Workload] = []
         self._by_address: dict[Address, Workload] = {}
         self._by_name: defaultdict[str, list[Workload]] = defaultdict(list)
@@ -94,7 +98,7 @@ class Resolver:
 
     def _add(self, workload: Workload) -> None:
         self._workloads.append(workload)
-        self._directory.add(workload.peer, workload.host, workload.entry)
+        self.directory.add(workload.peer, workload.host, workload.entry)
         self._by_name[workload.name].append(workload)
         for key in {each.service for each in workload.entry.memberships}:
             self._by_service[key].append(workload)
@@ -117,7 +121,7 @@ class Resolver:
 
     async def find_sources(self, text: str) -> list[Workload]:
         """Return the clients that FROM denotes. Raises ValueError or PolicyError."""
-        name, host = self._directory.split_host(text)
+        name, host = self.directory.split_host(text)
         if _parse_loopback(name):
             raise ValueError(f"cannot diagnose from {name}: name a container or a host")
         found = await self._match_workloads(name)
@@ -143,7 +147,7 @@ class Resolver:
         if (address := parse_address(name)) is not None:
             return self.find_owners([address])
         # An address would not identify a workload, as that of a dead host may have been reused.
-        members = {(each.peer, each.addresses) for each in self._directory.match(name)}
+        members = {(each.peer, each.addresses) for each in self.directory.match(name)}
         matches, pods = [], []
         async for each in iter_cooperatively(self._workloads):
             if each.entry.addresses and (each.peer, each.entry.addresses) in members:
@@ -154,7 +158,7 @@ class Resolver:
 
     async def resolve(self, sources: Sequence[Workload], destination: Destination) -> Resolution:
         """Resolve TO as ``sources`` do. Raises ValueError for an invalid name."""
-        name, host = self._directory.split_host(destination.name)
+        name, host = self.directory.split_host(destination.name)
         if loopback := _parse_loopback(name):
             if host:
                 raise ValueError(f"{name} is the client itself: write FROM@{host} instead")
@@ -275,7 +279,22 @@ class Resolver:
             return Resolution().add("name", response)
         if replica := await self._resolve_pod_hostname(sources, text, destination):
             return replica
-        return Resolution().add("name", await self._report_unknown(sources, text, response.similar))
+        unknown = await self._report_unknown(sources, text, response.similar)
+        # A pod queries the cluster's DNS server.
+        clients = [each for each in sources if each.is_reachable and not each.is_pod]
+        if unknown.cause == "external" and clients:
+            with suppress(PolicyError):
+                return await self._resolve_outside_name(clients[0], text, destination.port)
+        return Resolution().add("name", unknown)
+
+    async def _resolve_outside_name(self, client: Workload, name: str, port: int) -> Resolution:
+        """Look up a name at the DNS server of the client's host. Raises PolicyError."""
+        addresses = await FlowJudge(self._node, (), self._timeout_s).resolve(client.peer, name)
+        result = Resolution(outside=[Outside(a, port) for a in addresses], outside_name=name)
+        result.add(
+            "name", Finding("ok", f"{name} resolves to {join_names([*map(str, addresses)])}")
+        )
+        return result.add("endpoint", Finding("unknown", f"{name} is outside the mesh", "external"))
 
     async def _resolve_pod_hostname(
         self, sources: Sequence[Workload], text: str, destination: Destination

@@ -5,7 +5,8 @@ the `server` process. The node binds the server's sockets and starts it (`servic
 local clients to it (`rules`); see docs/guides/dns.md. Some `domains` have their own servers.
 
 - Offers: the server's domain and address; `ACCEPT_DOMAINS`, for a join command;
-  `provide_dns_service`, whose service starts the server for containers and emits failed look-ups;
+  `provide_dns_service`, whose service starts the server for containers and emits failed look-ups,
+  and reports each `Lookup` of an outside name; `resolve_outside_name`, which queries that server;
   `look_up_name`, which resolves a name in a client's `Scope` (`build_scope`), and marks a service's
   records as `SERVICE`; and `Names` and `Resolver`, for a mesh without a node;
   `get_local_containers`, for the names on private networks.
@@ -29,6 +30,7 @@ from meshnet.ids import Address, ChannelId, join_host_port, split_host_port
 from meshnet.settings.parsing import split_values
 from meshnet.settings.setting import Setting, Settings
 from meshnet.signals import Signal
+from meshnet.values import Value
 
 if TYPE_CHECKING:
     from meshnet.aio.mesh import Mesh
@@ -36,6 +38,7 @@ if TYPE_CHECKING:
     from meshnet.features.dns.names import Names as Names
     from meshnet.features.dns.names import Resolver as Resolver
     from meshnet.features.dns.private_names import PrivateNames as PrivateNames
+    from meshnet.features.dns.probe import resolve_outside_name as resolve_outside_name
     from meshnet.features.dns.records import SERVICE as SERVICE
     from meshnet.features.dns.records import Scope as Scope
     from meshnet.features.dns.records import build_scope as build_scope
@@ -47,6 +50,7 @@ else:
             ".api": ["look_up_name"],
             ".names": ["Names", "Resolver"],
             ".private_names": ["PrivateNames"],
+            ".probe": ["resolve_outside_name"],
             ".records": ["SERVICE", "Scope", "build_scope"],
         },
     )
@@ -84,6 +88,20 @@ class BindAddress(NamedTuple):
     def store_key(self) -> str:
         """The key of its sockets in systemd's store, where a name must not contain a colon."""
         return f"{self.address.packed.hex()}-{self.port}"
+
+
+class Lookup(Value):
+    """A ``client`` has resolved an outside ``name``, perhaps in a forwarded domain.
+
+    ``addresses`` are in hexadecimal, separated by spaces. ``resolved_at`` is Unix time.
+    """
+
+    client: str
+    name: str
+    addresses: str
+    ttl_s: int
+    is_forwarded: bool
+    resolved_at: float
 
 
 class LocalEndpoint(NamedTuple):

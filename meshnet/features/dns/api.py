@@ -33,7 +33,7 @@ from meshnet.features.dns.records import (
     build_scope,
     parse_name_record,
 )
-from meshnet.features.dns.service import DISABLED_MESSAGE, DnsService, ServerState
+from meshnet.features.dns.service import DISABLED_MESSAGE, DnsService, LookupBatch, ServerState
 from meshnet.features.dns.service_table import parse_derived_name
 from meshnet.features.dns.sources import NameChannels
 from meshnet.features.endpoints import Entry, endpoints_of
@@ -400,11 +400,13 @@ async def _generate_events(node: Node, service: DnsService) -> AsyncGenerator[by
     """Stream the DNS change feed: a reset, settings, current names, ``ready``, then updates."""
     yield pack_event(ANEW, None)
     sent_settings, sent_policy, heartbeat_at = None, None, clock.now()
+    sent_watched = None
     await service.domains.is_loaded.wait()
     async with AsyncExitStack() as stack:
         feed = ChangeFeed(service.channels, (), node.settings[IPV6_RANGE], node.settings[DOMAIN])
         await stack.enter_async_context(feed)
         stack.enter_context(service.domains.on_change.subscribe(feed.wake))
+        stack.enter_context(service.on_watch.subscribe(feed.wake))
         while True:
             is_first = sent_settings is None
             if (settings := service.build_server_settings()) != sent_settings:
@@ -412,6 +414,9 @@ async def _generate_events(node: Node, service: DnsService) -> AsyncGenerator[by
             if (policy := _build_policy(node)) != sent_policy:
                 sent_policy = policy
                 yield pack_event(*pack_change(policy))
+            if service.watched != sent_watched:
+                version, patterns = (sent_watched := service.watched) or (0, ())
+                yield pack_event("watched", sent_watched and [version, sorted(patterns)])
             async for change in feed.changes():
                 yield pack_event(*pack_change(change))
             if is_first:
@@ -426,6 +431,13 @@ async def _generate_events(node: Node, service: DnsService) -> AsyncGenerator[by
 async def receive_server_state(node: Node, request: Request) -> object:
     """Accept the counters and the failed look-ups of the DNS server's process."""
     _require_service(node).update_server_state(request.read(ServerState))
+    return {}
+
+
+@_translate_errors
+async def receive_lookups(node: Node, request: Request) -> object:
+    """Accept the addresses to which the DNS server's process has resolved outside names."""
+    await _require_service(node).receive_lookups(request.read(LookupBatch))
     return {}
 
 

@@ -37,6 +37,7 @@ _ROUTES = {
     ("POST", "/v1/dns/domains/apply"): Lazy("meshnet.features.dns.domain_api:apply_domains"),
     ("GET", "/v1/dns/changes"): Lazy("meshnet.features.dns.api:stream_changes"),
     ("POST", "/v1/dns/server"): Lazy("meshnet.features.dns.api:receive_server_state"),
+    ("POST", "/v1/dns/lookups"): Lazy("meshnet.features.dns.api:receive_lookups"),
 }
 _IDLE_REASON = (
     "this host does not use IPAM or mesh DNS yet; to serve DNS anyway, set --dns-listen :53"

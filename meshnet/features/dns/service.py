@@ -11,7 +11,7 @@ import errno
 import socket
 import sys
 from collections import Counter
-from collections.abc import AsyncIterator, Collection, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Sequence
 from functools import cache, partial
 from ipaddress import IPv4Network, ip_address, ip_network
 from typing import NoReturn
@@ -31,6 +31,7 @@ from meshnet.features.dns import (
     UPSTREAM,
     WELL_KNOWN_ADDRESS,
     BindAddress,
+    Lookup,
     socket_store,
 )
 from meshnet.features.dns.domains import MAX_DOMAINS, DomainTable, format_servers
@@ -79,6 +80,8 @@ DISABLED_MESSAGE = "DNS is disabled on this node: remove no-dns from its options
 
 # Well within the 5 s that clients wait for a response.
 _RETRY_DELAY_S = 1.0
+# A change of the policies waits this long for a server that does not respond.
+_WATCH_TIMEOUT_S = 1.0
 # linux/rtnetlink.h
 _RTA_PREFSRC = 7
 _ROUTE = Route(
@@ -247,6 +250,21 @@ class ServerState(Value):
     failures: tuple[FailedLookup, ...] = ()
 
 
+class LookupBatch(Value):
+    """Look-ups, whose responses are withheld if it ``is_awaited``.
+
+    A ``version`` confirms that the server has that version of `DnsService.watched`.
+    """
+
+    lookups: tuple[Lookup, ...]
+    is_awaited: bool = False
+    version: int = 0
+
+
+LookupReceiver = Callable[[Sequence[Lookup], bool], Awaitable[None]]
+"""Takes the first two fields of a `LookupBatch`."""
+
+
 @contextlib.asynccontextmanager
 async def open_service(node: Node) -> AsyncIterator[DnsService]:
     """Start the DNS service of ``node``. Raises MeshError if it is disabled or cannot start."""
@@ -273,6 +291,12 @@ class DnsService:
         self.domains = DomainTable()
         self.on_failed_lookup: Signal[[str, str, str, int], None] = Signal()
         """Emits the client's overlay address or "", the name, the code and a count."""
+        self.watched: tuple[int, frozenset[str]] | None = None
+        """The version and the patterns of `watch_lookups`, or None if nothing is reported."""
+        self.on_watch: Signal[[], None] = Signal()
+        self._watch_version = 0
+        self._is_watch_confirmed = asyncio.Event()
+        self._receive_lookups: LookupReceiver | None = None
         self._firewall = firewall
         self._sockets = Sockets()
         self._overlay_sockets: list[BindAddress] = []
@@ -453,6 +477,29 @@ class DnsService:
             },
             "allowed": sorted(map(str, allowed)),
         }
+
+    async def watch_lookups(self, patterns: frozenset[str] | None, receive: LookupReceiver) -> None:
+        """Pass the recent and all further look-ups of outside names to ``receive``; None ends that.
+
+        The response for a name that matches ``patterns`` waits for ``receive``. This method waits
+        briefly until a running server has reported its recent look-ups.
+        """
+        self._receive_lookups = receive
+        if patterns != (self.watched and self.watched[1]):
+            self._watch_version += 1
+            self.watched = None if patterns is None else (self._watch_version, patterns)
+            self._is_watch_confirmed.clear()
+            self.on_watch.emit()
+        if self.watched and self._state.pid:
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._is_watch_confirmed.wait(), _WATCH_TIMEOUT_S)
+
+    async def receive_lookups(self, batch: LookupBatch) -> None:
+        """Process a report of the server."""
+        if self._receive_lookups is not None:
+            await self._receive_lookups(batch.lookups, batch.is_awaited)
+        if batch.version == self._watch_version:
+            self._is_watch_confirmed.set()
 
     def update_server_state(self, state: ServerState) -> None:
         if state.pid != self._state.pid:

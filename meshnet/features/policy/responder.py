@@ -7,9 +7,10 @@ import contextlib
 import heapq
 import re
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from functools import partial
 from ipaddress import ip_address
-from typing import Protocol
+from typing import Protocol, cast
 
 from meshnet.aio.json_codec import load_message, pack_message, read_message
 from meshnet.aio.record_store import RecordStore
@@ -18,22 +19,27 @@ from meshnet.aio.tasks import iter_cooperatively, preload_module
 from meshnet.containers.selectors import MAX_PORT, PROTOCOLS
 from meshnet.errors import DeliveryError, StateError
 from meshnet.feature import Node
+from meshnet.features.dns import provide_dns_service
 from meshnet.features.ipam import service_of
-from meshnet.features.policy import provide_policy, provide_sources
+from meshnet.features.policy import provide_names, provide_policy, provide_sources
 from meshnet.features.policy.model import Direction, Verdict
 from meshnet.features.policy.native import rpc
 from meshnet.features.policy.native.reports import Action
 from meshnet.ids import POLICIES, Address, PeerName
 from meshnet.values import Value
 lazy from meshnet.aio.mesh import Mesh
+lazy from meshnet.features.dns import resolve_outside_name
 lazy from meshnet.features.ipam import Addresses
 lazy from meshnet.features.policy.messages import Refusal, Status
+lazy from meshnet.features.policy.name_tracker import NameTracker
 lazy from meshnet.features.policy.open_connections import list_connections
 
 # Gossip usually delivers an update within this time. The client then asks again.
 _DIGEST_WAIT_S = 1.0
 # Two DNS labels. Other text could change the meaning of a request to the Kubernetes API server.
 _SERVICE_NAME = re.compile(r"[a-z0-9-]{1,63}/[a-z0-9-]{1,63}")
+
+type _NamesOpener = Callable[[], Awaitable[NameTracker | None]]
 
 
 class Enforcement(Protocol):
@@ -57,16 +63,33 @@ async def serve_request(node: Node, payload: bytes) -> bytes:
     """Return the response to an encoded request. Raises MeshError on failure."""
     fields = load_message(payload)
     method = read_message(rpc.Call, fields).method
+    if method == "resolve":
+        found = await resolve_outside_name(node, read_message(rpc.ResolveRequest, fields).name)
+        return pack_message(rpc.ResolveResponse(tuple(map(str, found))))
     service = await node.shared(provide_policy).start()
     if method == "backends":
         request = read_message(rpc.BackendsRequest, fields)
         return pack_message(await _list_backends(node, request))
     ipam = node.shared(service_of).running if method == "refusals" else None
-    return await respond(node.mesh, service, ipam.addresses if ipam else None, payload)
+    addresses = ipam.addresses if ipam else None
+    return await respond(node.mesh, service, addresses, payload, partial(_open_names, node))
+
+
+async def _open_names(node: Node) -> NameTracker | None:
+    """Return the names of outside addresses, or None if the node has no DNS server."""
+    if node.shared(provide_dns_service).running is None:
+        return None
+    names = await node.shared(provide_names).start()
+    await names.request_names()
+    return names
 
 
 async def respond(
-    mesh: Mesh, service: Enforcement, addresses: Addresses | None, payload: bytes
+    mesh: Mesh,
+    service: Enforcement,
+    addresses: Addresses | None,
+    payload: bytes,
+    open_names: _NamesOpener | None = None,
 ) -> bytes:
     """Serve a request for a peer that knows no Kubernetes Services. Raises MeshError on failure."""
     fields = load_message(payload)
@@ -79,12 +102,17 @@ async def respond(
         case "connections":
             await preload_module("meshnet.features.policy.open_connections")
             response = await list_connections(mesh)
+            needs_names = read_message(rpc.ConnectionsRequest, fields).needs_names
+            if needs_names and open_names and (names := await open_names()):
+                servers = {cast(rpc.ConnectionRow, row).destination for row in response.rows}
+                response = response.replaced(names=await names.map_admitting(servers))
         case "judge":
             response = await _judge(service, read_message(rpc.JudgeRequest, fields))
         case "refusals":
-            response = await _list_refusals(
-                addresses, service, read_message(rpc.RefusalsRequest, fields)
-            )
+            request = read_message(rpc.RefusalsRequest, fields)
+            response = await _list_refusals(addresses, service, request, open_names)
+        case "resolve":
+            raise DeliveryError("it is a program, which admits no address by its DNS name")
         case "subjects":
             subjects = await service.list_subjects()
             response = rpc.SubjectsResponse({n: tuple(s) for n, s in subjects.items() if "/" in n})
@@ -160,14 +188,28 @@ async def _judge(service: Enforcement, request: rpc.JudgeRequest) -> Value:
 
 
 async def _list_refusals(
-    addresses: Addresses | None, service: Enforcement, request: rpc.RefusalsRequest
+    addresses: Addresses | None,
+    service: Enforcement,
+    request: rpc.RefusalsRequest,
+    open_names: _NamesOpener | None,
 ) -> Value:
     recorded, now = await service.list_refusals(), time.time()
     found = [each async for each in iter_cooperatively(recorded) if _matches(each, request, now)]
     latest = heapq.nlargest(rpc.MAX_REFUSALS, found, key=lambda each: each.last_seen)
+    if open_names and any(map(_is_outbound, latest)) and (names := await open_names()):
+        latest = [
+            names.name_destination(each) if _is_outbound(each) else each
+            async for each in iter_cooperatively(latest)
+        ]
     rows = [_build_row(each, now) async for each in iter_cooperatively(latest)]
     ranges = (*addresses.ranges, addresses.twins.network) if addresses is not None else ()
     return rpc.RefusalsResponse(tuple(rows), len(found) - len(rows), tuple(map(str, ranges)))
+
+
+def _is_outbound(refusal: Refusal) -> bool:
+    """Return True if a native policy has refused a connection to no workload's address."""
+    is_native = not any("/" in name for name in refusal.policies)
+    return refusal.direction == "egress" and is_native and not refusal.destination_name
 
 
 def _matches(refusal: Refusal, request: rpc.RefusalsRequest, now: float) -> bool:

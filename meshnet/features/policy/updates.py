@@ -98,11 +98,18 @@ class NamespaceUpdate(Value):
     value: tuple[tuple[str, str], ...] | None
 
 
+class ResolvedUpdate(Value):
+    """A lease's id, and its address in hexadecimal, the names in rules, and whether it expired."""
+
+    key: str
+    value: tuple[str, tuple[str, ...], bool] | None
+
+
 WorkloadUpdate = (
     HostUpdate | LossUpdate | EndpointUpdate | PortUpdate | NodeUpdate | PodUpdate | NamespaceUpdate
 )
 _SettingUpdate = SettingsUpdate | DefaultGuardsUpdate | BindingUpdate
-Update = _SettingUpdate | NativeUpdate | NetworkPolicyUpdate | WorkloadUpdate
+Update = _SettingUpdate | NativeUpdate | NetworkPolicyUpdate | WorkloadUpdate | ResolvedUpdate
 
 _TYPES: dict[str, type[Update]] = {
     messages.SETTINGS: SettingsUpdate,
@@ -114,6 +121,7 @@ _TYPES: dict[str, type[Update]] = {
     messages.HOST: HostUpdate,
     messages.ENDPOINT: EndpointUpdate,
     messages.PORT: PortUpdate,
+    messages.RESOLVED: ResolvedUpdate,
     policy.NODE: NodeUpdate,
     policy.POD: PodUpdate,
     policy.NAMESPACE: NamespaceUpdate,

@@ -40,6 +40,7 @@ from meshnet.features.programs.namespaces import DEVICE
 from meshnet.features.services import ProgramBalancer, Services
 from meshnet.ids import (
     ENFORCES_POLICY,
+    OUTSIDE_RULES,
     PEER_NAME_BYTES,
     PROVISIONAL_MTU,
     SUPPORTS_SERVICES,
@@ -212,7 +213,7 @@ class PeerProcess:
             if admitted is not None:
                 mesh.inherit_identity(admitted)
             # Nodes ignore a provisional MTU when they choose theirs (wire.md section 7.3).
-            mesh.capabilities = TRANSIENT | ENFORCES_POLICY | SUPPORTS_SERVICES
+            mesh.capabilities = TRANSIENT | ENFORCES_POLICY | OUTSIDE_RULES | SUPPORTS_SERVICES
             mesh.capabilities |= PROVISIONAL_MTU if config.peers else 0
             self._mesh = await self._stack.enter_async_context(mesh)
             if not config.peers:

@@ -33,7 +33,7 @@ from meshnet.features.view.packets.segment import LINK_LOCAL, Segment
 from meshnet.features.view.record import MAX_FLOWS, Rates
 
 OUTSIDE = "outside"
-"""Placeholder for all external addresses that this host routes, except a subnet route's."""
+"""Placeholder for the external addresses that have neither a subnet route nor a known name."""
 
 # LRU capacity, chosen to exceed the number of listening sockets on a host.
 MAX_CACHE_ENTRIES = 4096
@@ -108,11 +108,13 @@ class FlowMeter:
         self,
         is_vip: Callable[[bytes], bool] = lambda _address: False,
         find_client: Callable[[int, tuple[bytes, int, bytes, int]], bytes] = lambda *_: b"",
+        find_name: Callable[[bytes], str] = lambda _address: "",
     ) -> None:
         self.counters: list[FlowCounter] = []
         self.segment = Segment()
         self._is_vip = is_vip
         self._find_client = find_client
+        self._find_name = find_name
         self._listeners: OrderedDict[tuple[bytes, int], None] = OrderedDict()
         self._has_listened = bytearray(2**16)
         """For each port, whether any address has accepted a connection on it."""
@@ -261,6 +263,8 @@ class FlowMeter:
     def _format_address(self, address: bytes, mac: bytes) -> str:
         segment = self.segment
         if not segment.is_routed(address, mac) or segment.is_reachable(address):
+            return format_address(address)
+        if self._find_name(address):
             return format_address(address)
         # DNAT translates the DNS server's well-known address to the host's first one.
         own = segment.get_own_address(len(address))

@@ -8,23 +8,34 @@ import itertools
 import math
 from collections.abc import Callable, Iterator
 from functools import partial
+from ipaddress import ip_address
 from typing import NoReturn
 
 from meshnet._util.ticks import compute_tick_delay
 from meshnet.aio import clock
 from meshnet.aio.mesh import Mesh
+from meshnet.aio.tasks import iter_cooperatively
 from meshnet.feature import Node
+from meshnet.features.policy import provide_names
 from meshnet.features.routes import RouteStatus, provide_router
 from meshnet.features.view import LABEL
 from meshnet.features.view.auth import strip_token
-from meshnet.features.view.facts import HOST, AddressFact, HostFact, RouteFact, TroubleFact
-from meshnet.features.view.failure_log import FailureLog
+from meshnet.features.view.facts import (
+    HOST,
+    AddressFact,
+    HostFact,
+    NameFact,
+    RouteFact,
+    TroubleFact,
+)
+from meshnet.features.view.failure_log import DENIED, Failure, FailureLog
 from meshnet.features.view.flow_meter import FlowCounter, format_address
 from meshnet.features.view.inventory import Inventory
 from meshnet.features.view.links import DIRECT_PATHS, LinkTracker
 from meshnet.features.view.record import Rates, Record
 from meshnet.features.view.sampler import Sampler
 from meshnet.features.view.series import STEP_S, compute_step
+from meshnet.hostnames import is_ip_address
 from meshnet.ids import PeerName
 from meshnet.version import __version__
 
@@ -55,7 +66,7 @@ class Recorder:
         self._reachable: list[PeerName] = []
         self._refreshed_at = self._links_refreshed_at = 0.0
         self._addresses: dict[str, AddressFact] = {}
-        self._addresses_step = 0
+        self._addresses_step = self._name_count = 0
         self._flows: set[str] = set()
         self._flow_fields: set[str] = set()
 
@@ -97,7 +108,33 @@ class Recorder:
         rates = flow_counter.collect_rates(clock.now())
         if rates or self._addresses:
             self._refresh_addresses(rates)
+        await self._refresh_names(rates)
         return rates
+
+    async def _refresh_names(self, rates: Rates) -> None:
+        """Record the DNS names of the outside servers of the flows and failures."""
+        shared, failures = self._node.shared(provide_names), self.record.failures.rows
+        if self.watchers and any(map(self._is_denied_egress, failures)):
+            await (await shared.start()).request_names()
+        if shared.running is None:
+            return
+        servers = {flow.split()[2] for flow in self.record.flows.keys() | rates.keys()}
+        servers.update(each.server for each in failures)
+        names = {
+            server: NameFact(name, (server,))
+            async for server in iter_cooperatively(servers)
+            if is_ip_address(server) and (name := self.sampler.find_name(ip_address(server).packed))
+        }
+        if self._name_count != shared.running.table.named_count:
+            self._name_count = shared.running.table.named_count
+            self.sampler.meter.flush_cache()  # It may have cached their flows as "outside".
+        self.record.facts.put_all("name", names, clock.now())
+
+    def _is_denied_egress(self, failure: Failure) -> bool:
+        """Return True if a native policy has refused a connection that leaves the overlay."""
+        if failure.outcome != DENIED or "/" in failure.detail:
+            return False
+        return not self.sampler.meter.segment.is_on_link(ip_address(failure.server).packed)
 
     def _refresh_addresses(self, rates: Rates) -> None:
         """Record the local addresses that have a flow: once per step, or else for a new flow."""

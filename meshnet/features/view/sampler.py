@@ -16,6 +16,7 @@ from meshnet.errors import MeshError, reason_of
 from meshnet.feature import Node
 from meshnet.features.endpoints import get_catalog
 from meshnet.features.flow_cache import iter_cached_traffic
+from meshnet.features.policy import provide_names
 from meshnet.features.routes import provide_router
 from meshnet.features.view import NO_SAMPLING
 from meshnet.features.view.failure_log import FailureLog
@@ -46,7 +47,9 @@ class Sampler:
     def __init__(self, node: Node, failures: FailureLog) -> None:
         mesh, is_enabled = node.mesh, not node.settings[NO_SAMPLING]
         self._catalog = get_catalog(mesh)
-        self.meter = FlowMeter(self._catalog.is_vip, MasqueradeResolver(node).find_client)
+        self._names = node.shared(provide_names)
+        find_client = MasqueradeResolver(node).find_client
+        self.meter = FlowMeter(self._catalog.is_vip, find_client, self.find_name)
         self.overlay: tuple[Address, ...] = ()
         self.since: float | None = None
         """When sampling started. While it is None, `inactive_reason` explains why."""
@@ -108,6 +111,11 @@ class Sampler:
                         await self._attach(device)
         finally:
             await self._attach(None)
+
+    def find_name(self, address: bytes) -> str:
+        """Return the DNS name of an outside address if the host knows it, or ""."""
+        names = self._names.running
+        return names.table.find_name(address) if names is not None else ""
 
     def _on_service_change(self, _keys: object) -> None:
         self.meter.flush_cache()

@@ -12,6 +12,7 @@ import dns.rrset
 from meshnet.features.dns.changes import (
     HostRecords,
 )
+from meshnet.features.dns.server.addresses import read_addresses
 from meshnet.features.dns.server.messages import (
     CLASSIC_UDP_BYTES,
     MAX_UDP_BYTES,
@@ -23,6 +24,7 @@ from meshnet.features.dns.server.messages import (
 from support.names import build_entry, build_response, build_zone
 
 COVERS = (
+    "meshnet.features.dns.server.addresses:read_addresses",
     "meshnet.features.dns.server.messages:parse_query",
     "meshnet.features.dns.server.messages:pack_response",
     "meshnet.features.dns.server.messages:relay_response",
@@ -57,6 +59,7 @@ def check(data: bytes) -> None:
     relayed = relay_response(data, b"\0\7", _QUERY)
     assert relayed is None or len(relayed) == len(data)
     if relayed is not None:
+        assert all(len(each) in (4, 16) and each in data for each in read_addresses(relayed)[0])
         for query in (_QUERY, _QUERY._replace(edns_bytes=CLASSIC_UDP_BYTES)):
             assert len(truncate_response(relayed, query)) <= CLASSIC_UDP_BYTES
 
@@ -79,6 +82,10 @@ def seeds() -> Iterator[bytes]:
     yield b"\0\7\x80\1" + bytes(8)
     yield build_response(_UPSTREAM_QUERY).to_wire()
     yield build_response(_UPSTREAM_QUERY).to_wire() + bytes(CLASSIC_UDP_BYTES)
+    aliased = dns.message.make_response(_UPSTREAM_QUERY)
+    aliased.answer.append(dns.rrset.from_text("example.com.", 1, "IN", "CNAME", "a.example.com."))
+    aliased.answer.append(dns.rrset.from_text("a.example.com.", 1, "IN", "A", "192.0.2.1"))
+    yield aliased.to_wire()
     oversized = build_response(_UPSTREAM_QUERY)
     oversized.answer.append(dns.rrset.from_text("example.com.", 1, "IN", "TXT", "x " * 300))
     yield oversized.to_wire()

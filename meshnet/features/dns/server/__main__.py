@@ -16,6 +16,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable
+from functools import cached_property, partial
 from ipaddress import ip_address, ip_network
 from typing import Any, NoReturn
 
@@ -42,6 +43,7 @@ from meshnet.linux.monitor import Changes
 from meshnet.linux.resolv_conf import read_resolver
 from meshnet.linux.routing.routes import Route, list_host_routes
 from meshnet.linux.watcher import ChangeWatcher
+lazy from meshnet.features.dns.server.reporter import LookupReporter
 
 # On a contended core, frames take priority and queries still get about a quarter of it.
 _NICE_INCREMENT = 5
@@ -175,6 +177,11 @@ class ServerProcess:
             self._lookups.domains = [*map(split_labels, (value["domain"], *read_resolver().search))]
             self._update_acl()
             self._rebuild_zone()
+        elif name == "watched":
+            self._listener.report = value and self._reporter.report
+            if value:
+                version, patterns = value
+                self._reporter.configure(version, patterns, self._listener.recent.values())
         elif name == "ready":
             self._index = self._next_index
             self._rebuild_zone()
@@ -182,6 +189,10 @@ class ServerProcess:
         elif (change := parse_change(name, value)) is not None:
             self._next_index.apply(change)
             self._listener.zone.clear_cache()
+
+    @cached_property
+    def _reporter(self) -> LookupReporter:
+        return LookupReporter(partial(Client().call, "POST", "/v1/dns/lookups"))
 
     def _find_client(self, source: str) -> str:
         address = source and self._index.find_overlay_address(ip_address(source).packed)

@@ -7,16 +7,18 @@ import contextlib
 import socket
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from ipaddress import ip_address, ip_network
+from typing import NamedTuple
 from weakref import WeakSet
 
 from meshnet.features.dns.server.forwarder import Forwarder
 from meshnet.features.dns.server.lookups import LookupTracker
-from meshnet.features.dns.server.messages import SERVFAIL, Query
+from meshnet.features.dns.server.messages import AAAA, MAX_UDP_BYTES, SERVFAIL, A, Query
 from meshnet.features.dns.server.tcp import frame_message, read_message
 from meshnet.features.dns.server.zone import Deferred, Zone
+from meshnet.hostnames import Labels
 from meshnet.ids import Network
 
 # Each forwarded query uses one socket per upstream tried. No single client may exhaust them.
@@ -35,6 +37,21 @@ _DATAGRAM_BYTES = 2048
 # Datagrams read per event-loop iteration, so that other sockets and updates are not starved.
 _READ_BATCH = 64
 _MAX_ACL_CACHE = 4096
+# How long a response waits until the policy admits its addresses, which may need a new enforcer.
+MAX_ADMISSION_S = 2.0
+# Clients time out after 5 s, so a slow upstream server shortens that wait.
+_MAX_RESPONSE_S = 4.5
+# About 0.1 MiB, which covers the outside names that a host's containers commonly use.
+MAX_RECENT = 256
+
+
+class Forwarded(NamedTuple):
+    """An upstream ``response``, perhaps from a forwarded domain's server, with its Unix time."""
+
+    client: str
+    response: bytes
+    is_forwarded_domain: bool
+    resolved_at: float
 
 
 class Listener:
@@ -42,6 +59,10 @@ class Listener:
 
     def __init__(self, zone: Zone, forwarder: Forwarder, lookups: LookupTracker) -> None:
         self.zone = zone
+        self.recent: dict[tuple[str, Labels, int], Forwarded] = {}
+        """The latest upstream responses, whose addresses a later rule must admit."""
+        self.report: Callable[[Forwarded, float], Awaitable[None]] | None = None
+        """Receives each upstream response, and may delay it by the given number of seconds."""
         self._lookups = lookups
         self._forwarder = forwarder
         self._networks: list[Network] = []
@@ -177,18 +198,39 @@ class Listener:
     async def _resolve(
         self, result: bytes | Query | Deferred, client: str, over_tcp: bool
     ) -> bytes:
-        deadline = time.monotonic() + MAX_DEFERRAL_S
+        started_at = time.monotonic()
         while isinstance(result, Deferred):
-            is_final = time.monotonic() >= deadline
+            is_final = time.monotonic() >= started_at + MAX_DEFERRAL_S
             if is_final and not result.is_optional:
                 return self.zone.build_error(result.query, SERVFAIL, "not_ready")
             await asyncio.sleep(_DEFERRAL_POLL_S)
             result = self.zone.answer(result.query.message, over_tcp, client, is_final)
         if isinstance(result, bytes):
             return result
-        if response := await self._forwarder.select(result.name).forward(result, over_tcp):
-            self.zone.count(result, "forwarded")
-        return response or self.zone.build_error(result, SERVFAIL, "failed")
+        forwarder = self._forwarder.select(result.name)
+        if not (response := await forwarder.forward(result, over_tcp)):
+            return self.zone.build_error(result, SERVFAIL, "failed")
+        self.zone.count(result, "forwarded")
+        forwarded = Forwarded(client, response, forwarder is not self._forwarder, time.time())
+        self._remember(result, forwarded)
+        if self.report is not None:
+            await self.report(forwarded, self._compute_admission_s(client, started_at))
+        return response
+
+    def _remember(self, query: Query, forwarded: Forwarded) -> None:
+        has_answers = forwarded.response[7]  # The low byte of ANCOUNT.
+        if has_answers and query.type in (A, AAAA) and len(forwarded.response) <= MAX_UDP_BYTES:
+            self.recent.pop(key := (forwarded.client, query.name, query.type), None)
+            self.recent[key] = forwarded
+            if len(self.recent) > MAX_RECENT:
+                del self.recent[next(iter(self.recent))]
+
+    def _compute_admission_s(self, client: str, started_at: float) -> float:
+        """Return how long a response may wait. Waiting ones must never make the server busy."""
+        is_client_busy = self._forwarded[client] > MAX_FORWARDED_PER_CLIENT // 2
+        if is_client_busy or len(self._tasks) > MAX_FORWARDED // 2:
+            return 0.0
+        return min(MAX_ADMISSION_S, started_at + _MAX_RESPONSE_S - time.monotonic())
 
     def _send_over_udp(self, udp: socket.socket, source: tuple[str, int], response: bytes) -> None:
         with contextlib.suppress(OSError):  # The client will retry.

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from meshnet.hostnames import Labels
 
-A, NS, SOA, PTR, TXT, AAAA, SRV, OPT = 1, 2, 6, 12, 16, 28, 33, 41
+A, NS, CNAME, SOA, PTR, TXT, AAAA, SRV, OPT = 1, 2, 5, 6, 12, 16, 28, 33, 41
 IXFR, AXFR, ANY = 251, 252, 255
 IN = 1
 NOERROR, FORMERR, SERVFAIL, NXDOMAIN, NOTIMP, REFUSED, BADVERS = 0, 1, 2, 3, 4, 5, 16
@@ -157,6 +157,21 @@ def _list_records(message: bytes) -> list[_Record]:
             at = _skip_name(message, at) + _QUESTION.size
         records.extend(_iter_records(message, at, sum(counts)))
     return records
+
+
+def iter_answers(response: bytes, limit: int) -> Iterator[tuple[_Record, int, int]]:
+    """Yield up to ``limit`` answers to one question, each with its class and its data's offset.
+
+    Raises IndexError or struct.error.
+    """
+    count = min(_HEADER.unpack_from(response)[3], limit)
+    first_at = _skip_name(response, HEADER_BYTES) + _QUESTION.size
+    for record in _iter_records(response, first_at, count):
+        _, class_, _, size = _RECORD_FIELDS.unpack_from(
+            response, _skip_name(response, record.start)
+        )
+        if record.end <= len(response):
+            yield record, class_, record.end - size
 
 
 def _pack_opt(edns_flags: int, extended_code: int = 0) -> bytes:

@@ -8,6 +8,7 @@ from ipaddress import ip_address
 
 from meshnet.aio.json_codec import read_message
 from meshnet.aio.tasks import iter_cooperatively
+from meshnet.containers.selectors import INTERNET
 from meshnet.errors import DeliveryError
 from meshnet.features.policy.native import rpc
 from meshnet.features.policy.native.directory import Directory, End
@@ -33,16 +34,18 @@ async def find_cuts(
     """Return the connections that a change cuts, and the hosts that were not fully checked."""
     old, new = [await asyncio.to_thread(Evaluator, specs, directory) for specs in (before, after)]
     cuts: dict[tuple[End, End, str, int], CutReport] = {}
+    specs = *before.values(), *after.values()
+    request = rpc.ConnectionsRequest(any(each.list_outside() - {INTERNET} for each in specs))
 
     async def query(peer: PeerName) -> str:
-        response = await hosts.call(
-            peer, "connections", rpc.Call("connections"), rpc.ConnectionsResponse
-        )
+        response = await hosts.call(peer, "connections", request, rpc.ConnectionsResponse)
         own = set(map(_parse_address, response.own_addresses[: rpc.MAX_CONNECTION_ROWS]))
         async for fields in iter_cooperatively(response.rows[: rpc.MAX_CONNECTION_ROWS]):
             row = read_message(rpc.ConnectionRow, fields)
             addresses = map(_parse_address, (row.source, row.destination))
             client, server = (directory.find_end(a, peer, is_own=a in own) for a in addresses)
+            if not server.name and (names := (response.names or {}).get(row.destination)):
+                server = server._replace(name=sanitise(names[0]), dns_names=names)
             flow = client, server, row.protocol, row.port
             if not (refusals := new.judge(*flow)) or old.judge(*flow):
                 continue

@@ -40,7 +40,8 @@ class End(NamedTuple):
     """One end of a connection. ``workload`` is an id as from `Directory.find_subjects`.
 
     An end outside the mesh has only an ``address``. A host's address outside the overlay belongs to
-    that host, but no rule's selector matches it, so it is not ``is_selectable``.
+    that host, but no rule's selector matches it, so it is not ``is_selectable``. ``dns_names`` are
+    the names and wildcards that admit an outside address.
     """
 
     address: Address
@@ -49,6 +50,7 @@ class End(NamedTuple):
     workload: int | None = None
     is_host: bool = False
     is_selectable: bool = True
+    dns_names: tuple[str, ...] = ()
 
 
 def summarise_names(names: Collection[str]) -> MatchReport:
@@ -160,6 +162,12 @@ class Directory:
         return [
             each for each in members if host in ("", self._nicknames.get(each.peer, "").lower())
         ]
+
+    def is_workload_name(self, name: str) -> bool:
+        """Return True if a DNS name, such as ``db.shop``, stands for workloads of the mesh."""
+        with suppress(PolicyError):  # The name is ambiguous.
+            return bool(self._match_alias(name))
+        return True
 
     def split_host(self, text: str) -> tuple[str, str]:
         """Parse ``WORKLOAD[@HOST]``, unless the whole text matches, as ``owner=a@b`` may."""

@@ -9,11 +9,13 @@ from collections import defaultdict
 from collections.abc import Mapping
 from functools import cache
 
+from meshnet.containers.selectors import INTERNET
 from meshnet.features.dns import PORT as DNS_PORT
 from meshnet.features.policy import MASQUERADED_CLIENT
 from meshnet.features.policy.model import DIRECTIONS, Block, Direction
 from meshnet.features.policy.native.directory import Directory, End
 from meshnet.features.policy.native.specs import PolicySpec, RuleSpec
+from meshnet.features.policy.outside import is_public
 
 
 class Evaluator:
@@ -54,6 +56,10 @@ class Evaluator:
             return True
         if isinstance(rule.peer, tuple):
             return peer.is_selectable and peer.workload in self._find_peers(rule.peer)
+        if rule.peer == INTERNET:
+            return is_public(peer.address) and (peer.workload is None or not peer.is_selectable)
+        if isinstance(rule.peer, str):
+            return rule.peer in peer.dns_names
         block = Block(rule.peer)
         is_hidden = peer.address == MASQUERADED_CLIENT
         return block.covers(peer.address.packed) and (block.is_universal or not is_hidden)

@@ -11,6 +11,7 @@ from meshnet.containers import selectors
 from meshnet.containers.labels import is_publishable
 from meshnet.containers.selectors import PortRange, Terms
 from meshnet.errors import PolicyError
+from meshnet.features.dns import DEFAULT_DOMAIN
 from meshnet.features.policy.model import Direction
 from meshnet.features.policy.native.records import MAX_RECORD_BYTES, pack_guards, pack_policy
 from meshnet.features.policy.native.specs import (
@@ -23,6 +24,7 @@ from meshnet.features.policy.native.specs import (
     RuleSpec,
     is_trusted,
 )
+from meshnet.hostnames import is_in_domain
 from meshnet.settings.text_files import InvalidFileError, decode_text
 from meshnet.settings.toml_syntax import KeyPath, find_line, parse_toml
 from meshnet.settings.toml_writer import format_key
@@ -168,7 +170,7 @@ def _read_rules(path: KeyPath, direction: Direction, value: object) -> tuple[Rul
     expected = f'{path[-1]} must be a list of rules, such as [{{ {peer_key} = "service=api" }}]'
     if not isinstance(value, list):
         raise _InvalidValueError(path, expected)
-    rules = []
+    rules, parse = [], _parse_destination if direction == "egress" else selectors.parse_peer
     for index, table in enumerate(value):
         if not isinstance(table, dict):
             raise _InvalidValueError((*path, index), expected)
@@ -178,11 +180,18 @@ def _read_rules(path: KeyPath, direction: Direction, value: object) -> tuple[Rul
             cause = f"{peer_key} must be one string; write one rule for each peer"
             raise _InvalidValueError((*path, index, peer_key), cause)
         if peer is not None:
-            peer = _read_string((*path, index, peer_key), peer, "peer", selectors.parse_peer)
+            peer = _read_string((*path, index, peer_key), peer, "peer", parse)
         if ports is not None:
             ports = _read_ports((*path, index, "ports"), ports)
         rules.append(RuleSpec(peer, ports))
     return tuple(dict.fromkeys(rules))
+
+
+def _parse_destination(text: str) -> selectors.RulePeer:
+    peer = selectors.parse_destination(text)
+    if isinstance(peer, str) and is_in_domain(peer, DEFAULT_DOMAIN):
+        raise ValueError("a name of the mesh admits nothing; write a selector such as service=web")
+    return peer
 
 
 def _read_ports(path: KeyPath, value: object) -> tuple[PortRange, ...]:

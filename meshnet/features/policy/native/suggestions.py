@@ -8,13 +8,18 @@ from __future__ import annotations
 import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import suppress
+from ipaddress import ip_address
 from itertools import count, groupby
 from typing import TypeGuard
 
 from meshnet.containers import selectors
-from meshnet.containers.selectors import PROTOCOLS, PortRange, Terms
+from meshnet.containers.selectors import INTERNET, PROTOCOLS, PortRange, RulePeer, Terms
+from meshnet.errors import PolicyError
 from meshnet.features.policy import MASQUERADED_CLIENT
 from meshnet.features.policy.model import DIRECTIONS, Block, Direction
+from meshnet.features.policy.native.directory import Directory, End
+from meshnet.features.policy.native.evaluator import Evaluator
 from meshnet.features.policy.native.listing import join_blocks
 from meshnet.features.policy.native.plan import Stored
 from meshnet.features.policy.native.policy_file import MAX_POLICIES, is_valid_name
@@ -27,6 +32,7 @@ from meshnet.features.policy.native.specs import (
     RuleSpec,
     build_table,
 )
+from meshnet.features.policy.outside import is_public, list_admitting
 from meshnet.ids import Network
 from meshnet.settings.toml_writer import format_comment, format_entry
 
@@ -37,7 +43,7 @@ MAX_CLIENTS_PER_PORT = 8
 # Leaves room for a numeric suffix in a policy's name.
 _MAX_STEM_CHARACTERS = 56
 
-_Peer = Terms | Network | None
+_Peer = RulePeer | None
 _RuleKey = tuple[str, Direction, _Peer]
 
 
@@ -75,7 +81,8 @@ class Suggester:
         # A DHCP client has the same source address, but no name.
         is_outsider = flow["source"] == str(MASQUERADED_CLIENT) and bool(flow["source_name"])
         try:
-            client = None if is_outsider else selectors.parse_peer(peer[0] or peer[1])
+            parse = selectors.parse_destination if direction == "egress" else selectors.parse_peer
+            client = None if is_outsider else parse(peer[0] or peer[1])
             self._add(flow, direction, subject[0], client)
         except ValueError as error:
             ends = " -> ".join(selector or address for selector, address in (source, destination))
@@ -93,9 +100,12 @@ class Suggester:
         # An audited policy is ignored for a subject that another policy enforces.
         names = [name for name in names if not self._specs[name].is_audit] or names
         port = flow["protocol"], flow["port"]
-        if not names or any(
-            _allows(r, peer, *port) for n in names for r in self._specs[n].rules[direction]
-        ):
+        forms = [peer]
+        if isinstance(peer, str):
+            address = selectors.parse_network(flow["destination"])
+            forms += (address, *list_admitting(peer, address.network_address))
+        rules = (rule for name in names for rule in self._specs[name].rules[direction])
+        if not names or any(_allows(rule, each, *port) for rule in rules for each in forms):
             return  # The policies have changed since the flow was recorded.
         if port[0] not in PROTOCOLS or not 0 < port[1] <= selectors.MAX_PORT:
             raise ValueError(f"only a rule without ports allows the protocol {port[0]}")
@@ -218,6 +228,34 @@ class Suggester:
             yield "a port has many or masqueraded external clients, so its rule allows any source"
         elif direction == "ingress" and _is_address(peer):
             yield "a rule for an address admits no new client; for a public port, remove `from`"
+        elif _is_address(peer) and is_public(peer.network_address):
+            yield f"no look-up gave {_describe_peer(peer)}; if it can change, write its DNS name"
+
+
+def predict_ingress(
+    flow: RefusalReport, evaluator: Evaluator, directory: Directory
+) -> RefusalReport | None:
+    """Return the refusal that awaits a flow at its destination once its egress is allowed."""
+    if (flow["action"], flow["direction"]) != ("refused", "egress"):
+        return None
+    with suppress(ValueError, PolicyError):  # `Suggester.add_flow` warns of an invalid flow.
+        client = _find_end(directory, flow["source_selector"], flow["source"])
+        server = _find_end(directory, flow["destination_selector"], flow["destination"])
+        if policies := evaluator.judge(client, server, flow["protocol"], flow["port"]).get(
+            "ingress"
+        ):
+            return flow | {"direction": "ingress", "policies": policies}
+    return None
+
+
+def _find_end(directory: Directory, selector: str, text: str) -> End:
+    """Return a recorded end, or else one of its replicas. Its address may have a new holder."""
+    address = ip_address(text)
+    members = directory.match(selector) if "=" in selector else []
+    addresses = [each for member in members for each in member.addresses]
+    if not addresses:
+        return End(address)
+    return directory.find_end(address if address in addresses else addresses[0], None)
 
 
 def _is_address(peer: _Peer) -> TypeGuard[Network]:
@@ -237,6 +275,10 @@ def _allows(rule: RuleSpec, peer: _Peer, protocol: str, port: int) -> bool:
     """Return True if a rule evidently allows ``peer`` on a port."""
     if rule.ports and not any(p == protocol and low <= port <= high for p, low, high in rule.ports):
         return False
+    if rule.peer == INTERNET and _is_address(peer):
+        return is_public(peer.network_address)
+    if isinstance(rule.peer, str):
+        return rule.peer == peer
     if isinstance(rule.peer, tuple) and isinstance(peer, tuple):
         is_same_kind = dict(rule.peer).get(selectors.KIND) == dict(peer).get(selectors.KIND)
         return is_same_kind and set(rule.peer) <= set(peer)

@@ -201,6 +201,8 @@ class Failures:
             outcome = _classify_vip_failure(failure, server)
         else:
             server = self._find_holder(failure.server, report)
+        if server is None and (name := state.find_outside_name(failure.server, report.peer)):
+            failure = failure._replace(server=name)
         to = server["id"] if server else ""
         is_unavailability = outcome != DENIED and (outcome != REFUSED or to in self._services.items)
         is_repaired = is_unavailability and not backend and self._has_returned(to, report.last)
