@@ -66,7 +66,9 @@ async def publish(
             return error
         return None
 
-    errors = await asyncio.gather(*(send(peer.name) for peer in peers))
+    sends = [send(peer.name) for peer in peers]
+    # A task would add a tenth to the cost of a single message.
+    errors = [await sends[0]] if len(sends) == 1 else await asyncio.gather(*sends)
     result = PublishResult(errors.count(None))
     result.missed = {peer.name: error for peer, error in zip(peers, errors, strict=True) if error}
     return result

@@ -1,8 +1,12 @@
 """A sans-IO harness for RPC tests, in which each peer runs an `RpcDispatcher`."""
 
+import math
 import random
 from collections.abc import Callable, Sequence
 
+import pytest
+
+from meshnet.core.rpc import scheduler
 from meshnet.core.rpc.client import ClientCall
 from meshnet.core.rpc.dispatcher import RpcDispatcher
 from meshnet.core.rpc.scheduler import AcceptsRuns, Outgoing
@@ -125,3 +129,9 @@ class RpcNetwork:
             peer.core.handle_timer(self.now)
             peer.step(self.now)
         return True
+
+
+def assume_fast_path(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make a server send runs to every peer that accepts them, however busy this machine is."""
+    monkeypatch.setattr(scheduler, "MAX_RUN_RTT_S", math.inf)
+    monkeypatch.setattr(scheduler, "MIN_RUN_CHUNKS_PER_S", 0)
