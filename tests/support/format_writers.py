@@ -36,6 +36,7 @@ REFUSED_FLOW = {
     "packets": 3,
     "last_seen": 1.5,
 }
+LEASE = "10.32.0.2", "api.example.com", bytes.fromhex("c6336407"), True
 PINNED_DEVICES = {"192.0.2.7": ["eth1"]}
 KUBERNETES_KEY = bytes(range(32))
 
@@ -137,6 +138,15 @@ async def write_domains_and_sites(directory):
         async with mesh, ServiceRecords(mesh, len) as store:
             await store.write({"domain:office.example": record}, ())
     write_state(directory / STATE_FILE, StoredState({}, frozenset(), {ROUTED_PREFIX: OWN_LAN}))
+
+
+async def write_leases(directory):
+    from meshnet.features.policy import LEASES_FILE, name_tracker
+    from meshnet.features.policy.leases import Lease
+
+    FileState(directory).close()
+    patterns = frozenset(["*.example.com"])
+    name_tracker.write_leases(directory / LEASES_FILE, {Lease(*LEASE): 1.5}, patterns)
 
 
 async def write_holders(directory):

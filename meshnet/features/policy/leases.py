@@ -16,7 +16,7 @@ MIN_LEASE_S = 3600.0
 MAX_LEASE_S = 7 * 86400.0
 # A lease is this much longer than required, so that most renewals need no write to the disk.
 RENEWAL_SLACK_S = 300.0
-# The limits bound the memory to about 5 MiB in the node, and as much in the enforcer.
+# The limits bound the memory of the node and the enforcer together to about 13 MiB.
 MAX_LEASES = 8192
 MAX_LEASES_PER_CLIENT = 2048
 # A client with at most this many leases loses one only if it is the longest idle.

@@ -64,11 +64,13 @@ class ScriptedNode:
 
     def __init__(self):
         self.names, self.may_commit, self.is_down = [], threading.Event(), False
+        self.failures = 0
         self.reporter = LookupReporter(self._post)
         self.reporter.configure(1, ["*.pay.example"], [])
 
     def _post(self, body):
         if self.is_down:
+            self.failures += len(body["lookups"])
             raise ApiError("no node", "no_node")
         self.names += (each["name"] for each in body["lookups"])
         assert not body.get("is_awaited") or self.may_commit.wait(10)
@@ -100,8 +102,12 @@ async def test_look_up_is_reported_again_after_a_failure_or_a_change():
     node = ScriptedNode()
     node.may_commit.set()
     node.is_down = True
-    await node.report("api.pay.example")
+    unadmitted = node.report("api.pay.example")
+    await until(lambda: node.failures)
     node.is_down = False
+    await node.report("other.pay.example")
+    assert not unadmitted.done()
+    node.names.clear()
     await node.report("api.pay.example")
     await node.report("api.pay.example", is_forwarded=True)
     node.reporter.configure(2, ["api.pay.example"], [])

@@ -47,7 +47,7 @@ class LookupReporter:
         """Replace the names whose responses wait, and confirm that with the ``recent`` look-ups."""
         self._patterns, self._reported = frozenset(patterns), {}
         lookups = list(filter(None, map(_parse_lookup, recent)))
-        self._tasks.spawn(self._send(lookups, [], version=version))
+        self._tasks.spawn(self._send(lookups, {}, version=version))
 
     async def report(self, forwarded: Forwarded, timeout_s: float) -> None:
         """Report a response. If its name is in a rule, wait until the node has admitted it."""
@@ -71,20 +71,26 @@ class LookupReporter:
         while True:
             batch = [await queue.get()]
             batch += [queue.get_nowait() for _ in range(min(queue.qsize(), _MAX_BATCH - 1))]
-            lookups, keys, events = zip(*batch, strict=True)
-            await self._send(lookups, keys, is_awaited=queue is self._awaited)
-            for event in events:
-                event.set()
+            lookups = [lookup for lookup, _, _ in batch]
+            events = {key: done for _, key, done in batch}
+            await self._send(lookups, events, is_awaited=queue is self._awaited)
             if queue is self._background:
                 await asyncio.sleep(_BACKGROUND_PAUSE_S)
 
-    async def _send(self, lookups: Sequence[Lookup], keys: Iterable[int], **fields: object) -> None:
+    async def _send(
+        self, lookups: Sequence[Lookup], events: dict[int, asyncio.Event], **fields: object
+    ) -> None:
         rows = [{name: getattr(each, name) for name in each.__match_args__} for each in lookups]
         try:
             await asyncio.to_thread(self._post, {"lookups": rows, **fields})
-        except ApiError:  # The next look-up is reported again.
-            for key in keys:
+        except ApiError:
+            # The responses wait on, because a stopping node is about to end this process. A client
+            # would otherwise cache an address that the next node does not know.
+            for key in events:
                 self._reported.pop(key, None)
+        else:
+            for event in events.values():
+                event.set()
 
 
 def _parse_lookup(forwarded: Forwarded) -> Lookup | None:

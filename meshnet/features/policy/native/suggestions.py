@@ -236,7 +236,8 @@ def predict_ingress(
     flow: RefusalReport, evaluator: Evaluator, directory: Directory
 ) -> RefusalReport | None:
     """Return the refusal that awaits a flow at its destination once its egress is allowed."""
-    if (flow["action"], flow["direction"]) != ("refused", "egress"):
+    is_to_workload = "=" in flow["destination_selector"]
+    if not is_to_workload or (flow["action"], flow["direction"]) != ("refused", "egress"):
         return None
     with suppress(ValueError, PolicyError):  # `Suggester.add_flow` warns of an invalid flow.
         client = _find_end(directory, flow["source_selector"], flow["source"])
