@@ -73,5 +73,15 @@ def check(data: bytes) -> None:
 def seeds() -> Iterator[bytes]:
     yield from (_VALID.encode(), _VALID.encode("utf-16"), _VALID.encode("utf-16-le"), b"\xff")
     yield from (b"web@Host-1", b"owner=a@b@h1", b"@h1", b"a=b@c,d=e")
+    for to in (
+        "Internet",
+        "*.A.example.",
+        "ü.example",
+        "a.example:1",
+        "a.*",
+        "db",
+        "a.mesh.internal",
+    ):
+        yield f'[p]\nselect = "name=a"\nconnect = [{{ to = "{to}" }}]'.encode()
     for old, replacements in _FAULTS.items():
         yield from (_VALID.replace(old, new).encode() for new in replacements)

@@ -27,6 +27,7 @@ def seeds() -> Iterator[bytes]:
         {"select": {"service": "db", "host": "H"}, "accept": rules, "connect": [], "audit": True},
         {"select": {"zone": "\ud800"}, "accept": invalid, "connect": 1},
         {"guards": True, "unguarded": [{"name": "r"}, {"label:a": "b"}, 1]},
+        {"select": {}, "connect": [{"to": "*.a.example"}, {"to": "internet"}, {"to": "db"}]},
         {"guards": False, "off": True},
         {"guards": True, "off": True},
         [],
