@@ -7,6 +7,8 @@ from meshnet.core.gossip.sync.confirmations import Confirmations
 from meshnet.core.gossip.sync.snapshots import Snapshots
 from meshnet.core.roster.authority import ChannelAuthority
 from meshnet.crdt import OrMap
+from meshnet.crdt.dot_store import dot_to_range
+from meshnet.crdt.puts import get_key, get_value
 from support.map_history import MapHistory
 from support.matrix import deep_only, seeds
 
@@ -27,10 +29,9 @@ def test_the_contents_belong_to_the_map(seed):
 
 
 def adopt_with_new_dots(manager, opened, delta, adopt=ChannelManager.adopt):
-    for put in list(delta._dots.live.values()):
-        adopt(manager, opened, opened.value.put(manager.origin, put.key, put.value))
-    for dot in list(delta._dots.live):
-        delta._dots._drop(dot)
+    for dot, put in list(delta._dots.live.items()):
+        adopt(manager, opened, opened.value.put(manager.origin, get_key(put), get_value(put)))
+        delta._dots._remove_all(dot_to_range(dot), None)
     return adopt(
         manager, opened, OrMap.from_entries(delta.to_entries(opened.writer), opened.writer)
     )

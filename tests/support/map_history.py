@@ -11,6 +11,7 @@ from itertools import combinations, count
 from typing import NamedTuple
 
 from meshnet.crdt import OrMap
+from meshnet.crdt.puts import get_key, get_value
 from meshnet.errors import StateError
 from meshnet.events import ChannelChanged
 from meshnet.testing import Cluster, MemoryJournal
@@ -46,7 +47,7 @@ class Reader:
 def list_puts(value, key=None):
     """Return the numbers of the live puts, including the concurrent ones that do not win."""
     puts = value._dots.live.values()
-    return {int.from_bytes(put.value[:4]) for put in puts if key in (None, put.key)}
+    return {int.from_bytes(get_value(put)[:4]) for put in puts if key in (None, get_key(put))}
 
 
 class MapHistory:

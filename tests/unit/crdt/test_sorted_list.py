@@ -40,6 +40,23 @@ def test_behaviour_matches_a_plain_sorted_list() -> None:
     assert model == []
 
 
+def test_bulk_insertions_and_removals_match_a_set():
+    rng, ordered, model = random.Random(1), SortedList(), set()
+    for _ in range(200):
+        first = rng.randrange(20_000)
+        last = first + rng.choice([0, 10, 3 * CHUNK_ITEMS])
+        if rng.random() < 0.7:
+            items = sorted(set(range(first, last + 1, rng.choice([1, 7]))) - model)
+            ordered.update(items)
+            model.update(items)
+        else:
+            expected = sorted(model.intersection(range(first, last + 1)))
+            assert ordered.pop_between(first, last) == expected
+            model.difference_update(expected)
+        assert bool(ordered) == bool(model)
+    assert list(ordered.copy()) == list(ordered) == sorted(model)
+
+
 def test_copy_is_independent() -> None:
     ordered = SortedList(1, 2, 3)
     clone = ordered.copy()
