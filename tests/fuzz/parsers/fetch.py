@@ -7,14 +7,13 @@ the corruptions applied to the responses.
 from collections.abc import Iterator
 
 from fuzz.plan import Plan, pack_sized
-from meshnet.core.gossip.state.codec import MAX_PATHS, Entries, InnerNode, WireNode
+from meshnet.core.gossip.state.codec import MAX_PATHS, Entries, InnerNode, PackedEntries, WireNode
+from meshnet.core.gossip.state.digests import Entry, pack_entries
 from meshnet.core.gossip.state.fragments import MAX_FRAGMENT_BYTES, Head, parse_head
 from meshnet.core.gossip.state.merkle import (
     EMPTY_DIGEST,
     ENTRY_BYTES,
     FANOUT,
-    Entry,
-    Leaf,
     MerkleTree,
     Path,
     build_subtree,
@@ -26,10 +25,10 @@ from meshnet.wire.cursor import MalformedError
 from support.records import head_body
 from support.samples import BOB
 
-COVERS = ("meshnet.core.gossip.sync.tree_fetch",)
+COVERS = ("meshnet.core.gossip.sync.tree_fetch", "meshnet.core.gossip.state.digests:unpack_entries")
 
 _NONE, _ENTRIES, _INNER, _VALID, _CHAIN = range(5)
-_AS_REQUESTED, _OTHER_PATH, _OTHER_NODE, _EMPTY_NODE, _RETARGET = range(5)
+_AS_REQUESTED, _OTHER_PATH, _OTHER_NODE, _EMPTY_NODE, _RETARGET, _PACKED, _PACKED_BYTES = range(7)
 _MAX_ROUNDS = 200
 
 
@@ -91,7 +90,7 @@ class _ForgedTree:
 
     def _entries(self, path: Path, entries: list[Entry]) -> bytes:
         self.nodes[path] = Entries(tuple(entries))
-        leaves = {leaf.key_hash: leaf for leaf in (Leaf(key, value) for key, value in entries)}
+        leaves = {hash_key(entry[0]): entry for entry in entries}
         try:
             node = build_subtree(leaves, len(path))
         except IndexError:
@@ -110,7 +109,7 @@ def check(data: bytes) -> None:
         for _ in range(_MAX_ROUNDS):
             if fetch.finished:
                 break
-            step = plan.read_int() % 5
+            step = plan.read_int() % 7
             if step == _RETARGET:
                 forged = _ForgedTree(plan)
                 fetch.retarget(forged.head)
@@ -145,6 +144,11 @@ def _build_responses(
         responses[number] = (path, Entries(((plan.read_sized(), plan.read_sized()),)))
     elif step == _EMPTY_NODE:
         responses[number] = (path, InnerNode((None,) * FANOUT))
+    elif step == _PACKED and isinstance(node, Entries):
+        entries = sorted(node.entries, key=lambda entry: hash_key(entry[0]))
+        responses[number] = (path, PackedEntries(len(entries), pack_entries(entries)))
+    elif step == _PACKED_BYTES:
+        responses[number] = (path, PackedEntries(plan.read_int(), plan.read_sized()))
     return responses
 
 
@@ -163,7 +167,7 @@ def seeds() -> Iterator[bytes]:
     inner = bytes((_INNER,)) + b"\xff\xff" + _valid_entries(3) * 16
     yield nothing + inner
     yield nothing + inner + bytes((1, 0))
-    for step in (_OTHER_PATH, _OTHER_NODE, _EMPTY_NODE):
+    for step in (_OTHER_PATH, _OTHER_NODE, _EMPTY_NODE, _PACKED, _PACKED_BYTES):
         yield (
             nothing
             + inner

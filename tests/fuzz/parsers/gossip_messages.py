@@ -14,6 +14,7 @@ from meshnet.core.gossip.state.codec import (
     Have,
     InnerNode,
     Nodes,
+    PackedEntries,
     Want,
     _pack_change,
     _pack_path,
@@ -44,7 +45,7 @@ COVERS = tuple(
     for name in (
         *("parse_want", "parse_nodes", "parse_delta", "parse_index_entry"),
         *("parse_have", "parse_feed"),
-        *("_read_tree", "_read_path", "_read_node", "_read_changes"),
+        *("_read_tree", "_read_path", "_read_node", "_parse_changes"),
     )
 )
 
@@ -99,6 +100,8 @@ def _packed_nodes(message: Nodes) -> bytes:
             bitmap = sum(1 << n for n, child in enumerate(node.children) if child is not None)
             packed += b"\1" + bitmap.to_bytes(2, "big")
             packed += b"".join(child for child in node.children if child is not None)
+        elif isinstance(node, PackedEntries):
+            packed += bytes((3, node.count)) + pack_sized(node.raw, 2)
         elif node.entries:
             packed += b"\2" + bytes((len(node.entries),))
             packed += b"".join(
@@ -119,6 +122,8 @@ def seeds() -> Iterator[bytes]:
         for root in (small, large, EMPTY):
             nodes = [("", root.root), ("a", None), ("0f", small.root)]
             yield bytes((_NODES,)) + pack_nodes(tree, root.digest, nodes)
+            yield bytes((_NODES,)) + pack_nodes(tree, root.digest, nodes, is_bulk=True)
+        yield bytes((_WANT,)) + pack_want(Want(tree, bytes(32), ("a",), is_bulk=True))
     short_ids = [bytes((number,)) * 8 for number in range(3)]
     yield bytes((_HAVE,)) + pack_have(Have(tuple((short_id, 2**40 + 1) for short_id in short_ids)))
     yield bytes((_HAVE,)) + bytes(15)

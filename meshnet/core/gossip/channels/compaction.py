@@ -10,7 +10,8 @@ from collections.abc import Iterator
 from heapq import heappop, heappush
 from itertools import islice
 
-from meshnet.core.gossip.state.merkle import Entry, MerkleTree
+from meshnet.core.gossip.state.digests import Entry
+from meshnet.core.gossip.state.merkle import MerkleTree
 
 
 class CompactionScan:

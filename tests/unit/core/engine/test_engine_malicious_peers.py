@@ -57,6 +57,10 @@ NODES = pack_nodes(
     CAROLS_HEAD.root,
     [("", MerkleTree.from_entries(ENTRIES.items()).node_at("")), ("0", None)],
 )
+SUBTREES = [(path, MerkleTree.from_entries(ENTRIES.items()).node_at(path)) for path in "0123"]
+BULK_NODES = [
+    pack_nodes(tree, CAROLS_HEAD.root, SUBTREES, is_bulk=True) for tree in (CAROLS_TREE, None)
+]
 RELAYED = RELAY_HEADER.pack(BOB.name, ALICE.name, 3)
 INITIATION = HEADER.pack(DatagramType.INITIATION, 0, 0, 9, 0) + bytes(147)
 SEALED = HEADER.pack(DatagramType.BROADCAST, 0, 0, 9, 0) + bytes(60)
@@ -77,8 +81,9 @@ MESSAGES: dict[MessageType, list[bytes]] = {
     MessageType.WANT: [
         pack_want(Want(None, EMPTY_DIGEST, ("", "0", "f" * 64))),
         pack_want(Want(CAROLS_TREE, CAROLS_HEAD.root, ("", "ab"))),
+        pack_want(Want(CAROLS_TREE, CAROLS_HEAD.root, ("", "ab"), is_bulk=True)),
     ],
-    MessageType.NODES: [NODES, pack_nodes(None, EMPTY_DIGEST, ())],
+    MessageType.NODES: [NODES, *BULK_NODES, pack_nodes(None, EMPTY_DIGEST, ())],
     MessageType.HAVE: [pack_have(Have(tuple((bytes((n,)) * 8, 2**64 - 1) for n in range(256))))],
     MessageType.FEED: [pack_feed(Feed(True, (bytes(8),) * 256)), pack_feed(Feed(False, ()))],
     MessageType.UNNEEDED: [b""],

@@ -13,7 +13,7 @@ from meshnet.core.gossip.state.merkle import (
     Node,
     build_subtree,
     hash_key,
-    iter_leaves,
+    iter_entries,
 )
 from meshnet.wire.crypto import blake2b
 
@@ -118,7 +118,7 @@ def test_keys_with_a_common_hash_prefix_are_stored_deeper() -> None:
     common = hash_key(near)[:3]
     assert (tree.get(near), tree.get(far)) == (b"n", b"f")
     for depth in range(4):
-        assert {leaf.key for leaf in iter_leaves(tree.node_at(common[:depth]))} == {near, far}
+        assert {key for key, _ in iter_entries(tree.node_at(common[:depth]))} == {near, far}
     assert tree.node_at(f"{int(common[0], 16) ^ 1:x}") is None
     assert isinstance(tree.updated([(far, None)]).root, Leaf), "a single entry is the root"
 
@@ -127,7 +127,7 @@ def test_node_is_found_by_key_hash_prefix() -> None:
     assert TREE.node_at("") is TREE.root
     for path in ("0", "f", "3a", "123", hash_key(b"key 7"), hash_key(b"key 7")[:30]):
         below = {key for key, _ in ENTRIES if hash_key(key).startswith(path)}
-        assert {leaf.key for leaf in iter_leaves(TREE.node_at(path))} == below
+        assert {key for key, _ in iter_entries(TREE.node_at(path))} == below
 
 
 def test_single_entry_is_found_only_by_prefixes_of_its_key_hash() -> None:
@@ -155,7 +155,7 @@ def test_diff_yields_only_the_changed_entries() -> None:
 
 
 def test_built_subtree_equals_updated_tree() -> None:
-    built = build_subtree({hash_key(entry[0]): Leaf(*entry) for entry in ENTRIES}, 0)
+    built = build_subtree({hash_key(entry[0]): entry for entry in ENTRIES}, 0)
     assert built is not None
     assert built.digest == TREE.digest
 

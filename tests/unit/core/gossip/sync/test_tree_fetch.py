@@ -7,11 +7,13 @@ import pytest
 from meshnet.core.gossip.state.codec import (
     Entries,
     InnerNode,
+    PackedEntries,
     WireNode,
     pack_nodes,
     parse_nodes,
 )
-from meshnet.core.gossip.state.fragments import Head, parse_head, sign_fragment
+from meshnet.core.gossip.state.digests import pack_entries
+from meshnet.core.gossip.state.fragments import MAX_KEY_BYTES, Head, parse_head, sign_fragment
 from meshnet.core.gossip.state.merkle import EMPTY, Leaf, MerkleTree, Path, hash_key
 from meshnet.core.gossip.sync.tree_fetch import ASSEMBLY_BATCH_NODES, Fetch, InvalidFragmentError
 from meshnet.wire.cursor import MalformedError
@@ -33,16 +35,20 @@ def forge_head(root: bytes, size_bytes: int) -> Head:
     return parse_head(signed(ALICE, body))
 
 
-def build_response(tree: MerkleTree, paths: Iterable[Path]) -> list[tuple[Path, WireNode]]:
-    nodes = pack_nodes(None, tree.digest, [(path, tree.node_at(path)) for path in paths])
+def build_response(
+    tree: MerkleTree, paths: Iterable[Path], *, is_bulk: bool = False
+) -> list[tuple[Path, WireNode]]:
+    nodes = pack_nodes(
+        None, tree.digest, [(path, tree.node_at(path)) for path in paths], is_bulk=is_bulk
+    )
     return list(parse_nodes(nodes).nodes)
 
 
-def run(fetch: Fetch, tree: MerkleTree) -> list[Path]:
+def run(fetch: Fetch, tree: MerkleTree, *, is_bulk: bool = False) -> list[Path]:
     """Run the fetch to completion and return the requested paths."""
     requested: list[Path] = []
     while not fetch.finished:
-        nodes = build_response(tree, fetch.next_paths())
+        nodes = build_response(tree, fetch.next_paths(), is_bulk=is_bulk)
         requested += [path for path, _ in nodes]
         fetch.add_nodes(nodes)
     return requested
@@ -56,6 +62,14 @@ def test_fragment_is_fetched_completely(tree: MerkleTree) -> None:
     run(fetch, tree)
     assert fetch.result().head == sign_head(tree)
     assert dict(fetch.result().tree) == dict(tree)
+
+
+@pytest.mark.parametrize("tree", [EMPTY, MerkleTree.from_entries([(b"a", b"b")]), OLD, CHANGED])
+@pytest.mark.parametrize("base", [EMPTY, OLD])
+def test_bulk_fetch_yields_the_same_tree_with_no_more_requests(tree, base):
+    plain, bulk = Fetch(sign_head(tree), base), Fetch(sign_head(tree), base)
+    assert len(run(bulk, tree, is_bulk=True)) <= len(run(plain, tree))
+    assert list(bulk.result().tree) == list(tree)
 
 
 def test_only_changed_nodes_are_requested_and_the_rest_is_shared() -> None:
@@ -197,6 +211,45 @@ def test_duplicate_entry_is_rejected() -> None:
             Fetch(sign_head(tree), EMPTY).add_nodes(
                 [("", Entries(tuple((b"key", value) for value in values)))]
             )
+
+
+FEW = list(MerkleTree.from_entries((b"%d" % number, b"value") for number in range(5)))
+# A writer can sign these trees, but no peer may store them in one packed node.
+TOO_LARGE = list(MerkleTree.from_entries((b"%d" % number, b"") for number in range(130)))
+LONG_KEY = list(MerkleTree.from_entries([(bytes(MAX_KEY_BYTES + 1), b""), (b"", b"")]))
+INVALID_PACKED = {
+    "wrong count": (FEW, 4, pack_entries(FEW)),
+    "no entry": ([], 0, b""),
+    "one entry": (FEW[:1], 1, pack_entries(FEW[:1])),
+    "out of order": (FEW, 5, pack_entries(FEW[::-1])),
+    "repeated entry": (FEW, 6, pack_entries([*FEW, FEW[-1]])),
+    "missing entry": (FEW, 4, pack_entries(FEW[1:])),
+    "other value": (FEW, 5, pack_entries(FEW)[:-1] + b"!"),
+    "truncated value": (FEW, 5, pack_entries(FEW)[:-1]),
+    "truncated length": (FEW, 6, pack_entries(FEW) + b"\0"),
+    "too large": (TOO_LARGE, 130, pack_entries(TOO_LARGE)),
+    "long key": (LONG_KEY, 2, pack_entries(LONG_KEY)),
+}
+
+
+@pytest.mark.parametrize("case", INVALID_PACKED)
+def test_invalid_packed_subtree_is_rejected(case):
+    signed_entries, count, raw = INVALID_PACKED[case]
+    fetch = Fetch(sign_head(MerkleTree.from_entries(signed_entries or FEW)), EMPTY)
+    with pytest.raises(MalformedError):
+        fetch.add_nodes([("", PackedEntries(count, raw))])
+    assert (fetch.next_paths(), fetch.buffered_bytes) == (("",), 0)
+
+
+def test_packed_subtree_under_the_wrong_path_is_rejected():
+    """Its digest can match, because the digest does not cover the digits above the node."""
+    entries = [entry for entry in OLD if hash_key(entry[0]).startswith("1a")]
+    misplaced = OLD.node_at("1a")
+    nodes = chain(misplaced.digest, "2a", 2)
+    fetch = Fetch(forge_head(nodes[0][1].digest, misplaced.size_bytes), EMPTY)
+    fetch.add_nodes(nodes)
+    with pytest.raises(MalformedError, match="path"):
+        fetch.add_nodes([("2a", PackedEntries(len(entries), pack_entries(entries)))])
 
 
 # Invalid fragments signed by the writer.
