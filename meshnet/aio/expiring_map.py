@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator, Mapping
-from itertools import batched
 
 from meshnet.aio.expiry import STAMP, VALUE, Expiry, add_removal
 from meshnet.aio.shared_map import Codec, Map, MapChange, _Absent, _Removal, _Watch
 from meshnet.core.gossip.state.fragments import MAX_CHANNEL_NAME_BYTES
 from meshnet.crdt.base import MAX_KEY_BYTES, KeyChange
-from meshnet.crdt.batch import MAX_BATCH_OPERATIONS, Batch
+from meshnet.crdt.batch import Batch
 from meshnet.crdt.orset import OrMap
+from meshnet.crdt.puts import Put, pack_put
 from meshnet.errors import ConfigError
 from meshnet.wire.cursor import pack_text
 
@@ -54,9 +54,8 @@ class ExpiringMap[V](Map[V]):
             raise KeyError(key)
         return value
 
-    def __iter__(self) -> Iterator[str]:
-        keys = (each[1:] for each in self._channel.value if each.startswith(VALUE))
-        return filter(self.__contains__, keys)
+    def __len__(self) -> int:
+        return sum(1 for _ in self._iter_items())
 
     def _iter_entries(self) -> Iterator[tuple[str, bytes]]:
         for key, raw in self._channel.value.items():
@@ -69,13 +68,14 @@ class ExpiringMap[V](Map[V]):
 
     async def put_all(self, items: Mapping[str, V]) -> None:
         """Set many keys, as `Map.put_all` does. Up to 5,000 keys form one atomic update."""
-        encoded = [(_check_key(key), self._encode(key, value)) for key, value in items.items()]
-        for part in batched(encoded, MAX_BATCH_OPERATIONS // 2, strict=False):
-            batch, stamp = Batch[OrMap](), self._expiry.pack_stamp(self._ttl_s)
-            for key, raw in part:
-                batch.add(OrMap.put, VALUE + key, raw)
-                batch.add(OrMap.put, STAMP + key, stamp)
-            await self._channel.update(batch)
+        await self._put_packed(self._iter_puts(items))
+
+    def _iter_puts(self, items: Mapping[str, V]) -> Iterator[tuple[str, Put]]:
+        stamp = self._expiry.pack_stamp(self._ttl_s)
+        for key, value in items.items():
+            raw = self._encode(_check_key(key), value)
+            yield VALUE + key, pack_put(VALUE + key, 1, raw)
+            yield STAMP + key, pack_put(STAMP + key, 1, stamp)
 
     async def touch(self, key: str) -> bool:
         """Restart the lifetime of ``key``, and return whether the map has it when the call returns.
@@ -84,14 +84,16 @@ class ExpiringMap[V](Map[V]):
         """
         if key not in self:
             return False
-        await self._channel.update(OrMap.put, STAMP + key, self._expiry.pack_stamp(self._ttl_s))
+        await self._channel._update_map(
+            OrMap.put, STAMP + key, self._expiry.pack_stamp(self._ttl_s)
+        )
         return key in self  # A removal may have arrived during the update.
 
     async def remove(self, key: str) -> None:
         """Remove ``key`` if it exists. A concurrent `put` wins, but a `touch` does not."""
         batch = Batch[OrMap]()
         add_removal(batch, _check_key(key))
-        await self._channel.update(batch)
+        await self._channel._update_map(batch)
 
     def watch(self, prefix: str = "") -> AsyncIterator[MapChange[V]]:
         """Yield the entries and their changes, as `Map.watch` does. An expiry is a removal."""

@@ -176,7 +176,7 @@ class Expiry:
         if not self.channel.is_behind and self._plan_sweep(keys):
             with suppress(LocalProtocolError, StateError):
                 # Another peer repeats a lost removal, so its loss is no error for the application.
-                await self.channel._commit(lambda value, at: self._plan_sweep(keys)(value, at))
+                await self.channel._submit(lambda value, at: self._plan_sweep(keys)(value, at))
 
     def _plan_sweep(self, keys: list[str]) -> Batch[OrMap]:
         """Remove the keys that are due, and deduct the observed time from other hidden keys' TTLs.
