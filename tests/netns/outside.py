@@ -81,7 +81,7 @@ class Outside:
 
     def route_ipv6(self, host, box):
         """Route a container's IPv6 packets to this namespace and back, without masquerading."""
-        [gateway] = (each for each in host.report()["overlay_addresses"] if ":" in each)
+        [gateway] = (each for each in host.report()["overlay_addresses"] if each.startswith("fd"))
         set_sysctls(host.namespace, "net.ipv6.conf.all.forwarding=1")
         host.namespace.ip(f"route replace ::/0 via {Underlay.ipv6(3)}")
         box.ip(f"route replace ::/0 via {gateway}")
