@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
+from itertools import batched
 
 from meshnet.errors import DeliveryError, MembershipError, StateError
 from meshnet.http.messages import (
@@ -25,6 +26,11 @@ _ROWS_PER_BATCH = 50
 def stream_json(report: Mapping[str, object]) -> Stream:
     """Return the response for a non-empty JSON object, whose lists can have thousands of rows."""
     return Stream(_encode(report), JSON)
+
+
+def stream_rows(rows: Iterable[object]) -> Stream:
+    """Return the response for a JSON array, which can have thousands of rows."""
+    return Stream(_encode_rows(rows), JSON)
 
 
 def stream_report[T](
@@ -57,10 +63,15 @@ async def _encode(report: Mapping[str, object]) -> AsyncGenerator[bytes]:
         if not isinstance(value, list):
             yield (head + json.dumps(value)).encode()
             continue
-        yield f"{head}[".encode()
-        for start in range(0, len(value), _ROWS_PER_BATCH):
-            rows = json.dumps(value[start : start + _ROWS_PER_BATCH])[1:-1]
-            yield f"{', ' if start else ''}{rows}".encode()
-            await asyncio.sleep(0)
-        yield b"]"
+        yield head.encode()
+        async for part in _encode_rows(value):
+            yield part
     yield b"}"
+
+
+async def _encode_rows(rows: Iterable[object]) -> AsyncGenerator[bytes]:
+    yield b"["
+    for number, batch in enumerate(batched(rows, _ROWS_PER_BATCH, strict=False)):
+        yield f"{', ' if number else ''}{json.dumps(batch)[1:-1]}".encode()
+        await asyncio.sleep(0)
+    yield b"]"

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 import heapq
-import json
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterator, Mapping
 from contextlib import AsyncExitStack, suppress
 from ipaddress import ip_address
-from itertools import islice
 from typing import Literal, TypedDict
 
 from meshnet.aio import clock
@@ -39,14 +36,11 @@ from meshnet.features.dns.sources import NameChannels
 from meshnet.features.endpoints import Entry, endpoints_of
 from meshnet.features.ipam import IPV6_RANGE, PORT_ID_PREFIX
 from meshnet.hostnames import MAX_NAME_CHARACTERS, check_not_loopback, split_labels, strip_domain
-from meshnet.http.json_stream import stream_json
-from meshnet.http.messages import BAD_REQUEST, CONFLICT, JSON, Refused, Request, Stream
+from meshnet.http.json_stream import stream_json, stream_rows
+from meshnet.http.messages import BAD_REQUEST, CONFLICT, Refused, Request, Stream
 from meshnet.http.streams import ANEW, EVENT_STREAM, HEARTBEAT, HEARTBEAT_S, pack_event
 from meshnet.ids import TRANSIENT, Address
 from meshnet.values import Value
-
-# About 1 ms of work, during which frames are delayed.
-_ROWS_PER_BATCH = 200
 
 _MAX_SHOWN = 4
 
@@ -120,17 +114,7 @@ def _translate_errors(handler: _Handler) -> _Handler:
 @_translate_errors
 async def list_names(node: Node, _request: Request) -> object:
     """Stream all registered names."""
-    return Stream(_stream_json(await _list_records(node)), JSON)
-
-
-async def _stream_json(rows: Iterator[NameReport]) -> AsyncGenerator[bytes]:
-    yield b"["
-    comma = b""
-    while batch := list(islice(rows, _ROWS_PER_BATCH)):
-        yield comma + json.dumps(batch)[1:-1].encode()
-        comma = b", "
-        await asyncio.sleep(0)
-    yield b"]"
+    return stream_rows(await _list_records(node))
 
 
 @_translate_errors

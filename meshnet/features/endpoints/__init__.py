@@ -323,8 +323,9 @@ async def _run(node: Node) -> AsyncIterator[Parts]:
 
     async def list_endpoints(_request: Request) -> object:
         from meshnet.features.endpoints.listing import list_endpoint_reports
+        from meshnet.http.json_stream import stream_rows
 
-        return await list_endpoint_reports(node.mesh, shared.running)
+        return stream_rows(await list_endpoint_reports(node.mesh, shared.running))
 
     def report() -> object:
         return shared.running.report() if shared.running else {"here": 0, "elsewhere": 0}
