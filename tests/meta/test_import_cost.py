@@ -105,3 +105,9 @@ def test_firewall_and_helper_processes_do_not_import_shutil() -> None:
 def test_process_of_a_pod_does_not_import_a_costly_module(module: str, costly: str) -> None:
     code = f"import sys, {module}; sys.exit({costly!r} in sys.modules)"
     subprocess.run([sys.executable, "-c", code], check=True)
+
+
+def test_the_command_line_loads_no_event_loop() -> None:
+    """asyncio and ssl would add a seventh to the start-up time of every command."""
+    code = "import sys, meshnet.__main__; sys.exit('asyncio' in sys.modules)"
+    subprocess.run([sys.executable, "-c", code], check=True)

@@ -6,10 +6,10 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from operator import itemgetter
+lazy import asyncio
 lazy from concurrent.futures import ThreadPoolExecutor
 
 from meshnet.errors import ConfigError, FastPathError

@@ -11,7 +11,6 @@ which a host's or a program's `client` selects one (`selection`). A node's `rout
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 from collections import Counter
 from collections.abc import AsyncIterator, Mapping
@@ -96,6 +95,8 @@ def _is_in_use(node: Node) -> bool:
 
 async def _wait_for_route(node: Node) -> None:
     """Wait until the mesh has a route, without loading the router."""
+    import asyncio
+
     from meshnet.aio.tasks import wait_first
 
     await wait_first(*(node.mesh.wait_for_channel(*each) for each in SERVICE_CHANNELS))
@@ -113,6 +114,8 @@ async def _wait_for_route(node: Node) -> None:
 
 @contextlib.asynccontextmanager
 async def _run(node: Node) -> AsyncIterator[Parts]:
+    import asyncio
+
     from meshnet.aio.tasks import wait_first
     from meshnet.features.firewall import provide_firewall
 
