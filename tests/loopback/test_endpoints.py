@@ -12,10 +12,11 @@ from unittest.mock import Mock
 
 import pytest
 
-from meshnet import Addresses, FileState
+from meshnet import Addresses, FileState, Services
 from meshnet.features.attach.store import MAX_RECORDS, AttachmentStore, AttachRequest
 from meshnet.features.endpoints import Entry, table
 from meshnet.features.endpoints.endpoints import Endpoints
+from meshnet.features.services.listing import explain_selection
 from meshnet.linux.attachments import Attachment, parse_alias
 from meshnet.linux.firewall.port_mappings import PortMapping
 from meshnet.testing import MemoryState
@@ -47,6 +48,34 @@ async def put_web(host):
     entry = Entry("web", "container", MAC, (address, host.addresses.twin_of(address).ip))
     await host.endpoints.put(entry)
     return entry
+
+
+@pytest.mark.parametrize(
+    ("selector", "count"),
+    [
+        ([], 1),
+        (["name=WEB"], 1),
+        (["tier=Frönt"], 2),
+        (["tier=frönt"], 0),
+        (["host=one"], 3),
+        (["kind=container", "pod=no"], 3),
+        (["host=one", "tier=Frönt"], 2),
+    ],
+)
+def test_service_selects_by_values_that_its_records_spell_differently_or_omit(selector, count):
+    # A label of 200 bytes has a length byte that is not valid UTF-8.
+    labels = (("note", "x" * 200), ("tier", "Frönt"))
+    containers = {"Web": labels, "api": labels, "db": ()}
+
+    async def test():
+        async with host("one") as one, Services(one.endpoints) as services:
+            for name, own in containers.items():
+                address = await one.addresses.allocate(name)
+                await one.endpoints.put(Entry(name, "container", b"", (address,), (name,), own))
+            service = await services.create("web", ["80"], select=selector)
+            assert (await explain_selection(one.endpoints, service))[0] == count
+
+    asyncio.run(test())
 
 
 def test_endpoints_of_an_unreachable_host_are_retained_but_not_served():

@@ -43,6 +43,10 @@ def decode_header(slot: bytes) -> EntryHeader | None:
     return parse_header(packed) if (packed := slot[_VERSION_BYTES:]) else None
 
 
+def _contains_any(slot: bytes, needles: Iterable[str]) -> bool:
+    return any(map(slot.decode(errors="replace").casefold().__contains__, needles))
+
+
 class HostChanged(Value):
     """A change notification: ``host`` has updated its records in the replicated container table."""
 
@@ -72,9 +76,16 @@ class EndpointTable(Lattice[HostChanged]):
         """Return the hosts whose entries may have changed since an earlier `revision`."""
         return [host for host, changed in self._revisions.items() if changed > revision]
 
-    def of(self, host: PeerName) -> Iterator[Entry]:
-        """Iterate over a snapshot of one host's container records; the table may change."""
-        return filter(None, map(decode_slot, list(self._hosts.get(host, {}).values())))
+    def of(self, host: PeerName, *texts: str) -> Iterator[Entry]:
+        """Iterate over a snapshot of one host's container records; the table may change.
+
+        With ``texts``, skip the records whose encoding contains none of them in any letter case.
+        That search is far cheaper than decoding a record.
+        """
+        slots = list(self._hosts.get(host, {}).values())
+        if needles := [text.casefold() for text in texts]:
+            slots = [slot for slot in slots if _contains_any(slot, needles)]
+        return filter(None, map(decode_slot, slots))
 
     def slots_of(self, host: PeerName) -> dict[bytes, bytes]:
         """Return a shallow copy of one host's encoded container records by slot, for diffing."""

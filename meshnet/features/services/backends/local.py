@@ -117,7 +117,7 @@ def _get_id(endpoints: Endpoints, entry: Entry) -> str:
 
 
 def _explain_absence(endpoints: Endpoints, name: str) -> str:
-    for host, entry in endpoints.listed():
+    for host, entry in endpoints.listed(name):
         if host != endpoints.mesh.name and entry.kind != "host" and name in entry.names[:1]:
             return (
                 f"{endpoints.describe(host, entry)} is not a local container: run the command there"
