@@ -59,9 +59,12 @@ class Participant(subprocess.Popen):
             *filter(None, [os.environ.get("PYTHONPATH")]),
             str(Path(__file__).parents[1]),
         ]
+        environment = os.environ | {"PYTHONPATH": os.pathsep.join(search_path)}
+        # Otherwise each start would compile meshnet, but not the installed baselines.
+        environment.pop("PYTHONDONTWRITEBYTECODE", None)
         super().__init__(
             [*command, system.module, system.client_class],
-            env=os.environ | {"PYTHONPATH": os.pathsep.join(search_path)},
+            env=environment,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
