@@ -13,8 +13,8 @@ _PORT = 4242
 class Nebula:
     """Nebula with the buffer sizes that its authors recommend for throughput.
 
-    The default cipher is AES, for CPUs with AES instructions. The offloads of Nebula 1.12 are off by
-    default, so the configuration enables them. Older releases ignore those keys.
+    The default cipher is AES, for CPUs with AES instructions. The offloads of Nebula 1.12 are off
+    by default, so the configuration enables them. Older releases ignore those keys.
     """
 
     def __init__(self, name: str = "nebula", program: str = "nebula", cipher: str = "aes") -> None:
