@@ -143,6 +143,12 @@ def _check_term(key: str, value: str) -> None:
         raise ValueError(f"{key} cannot be empty")
 
 
+def find_literal(terms: Terms) -> str:
+    """Return a text that the record of every workload that matches ``terms`` contains."""
+    values = (value for key, value in terms if key not in (HOST, IS_POD, KIND))
+    return max(values, key=len, default="")
+
+
 def format_selector(terms: Terms) -> str:
     """Format a selector, quoting the keys and values that need it."""
     return ",".join(f"{_format_key(k)}={_format_word(v)}" for k, v in terms) or ALL_CONTAINERS

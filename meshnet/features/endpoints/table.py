@@ -30,6 +30,8 @@ from meshnet.wire.cursor import Cursor
 # From wire.md section 6.11.
 KEY_BYTES = 4
 _VERSION_BYTES = 8
+# The search of one host's records blocks the event loop.
+_MAX_SEARCHED_TEXTS = 32
 
 _Slots = dict[bytes, bytes]
 """Maps a slot key to its version followed by the encoded entry, if any."""
@@ -79,11 +81,12 @@ class EndpointTable(Lattice[HostChanged]):
     def of(self, host: PeerName, *texts: str) -> Iterator[Entry]:
         """Iterate over a snapshot of one host's container records; the table may change.
 
-        With ``texts``, skip the records whose encoding contains none of them in any letter case.
-        That search is far cheaper than decoding a record.
+        With ``texts``, it may skip the records whose encoding contains none of them in any letter
+        case. That search is far cheaper than decoding a record.
         """
         slots = list(self._hosts.get(host, {}).values())
-        if needles := [text.casefold() for text in texts]:
+        if 0 < len(texts) <= _MAX_SEARCHED_TEXTS:
+            needles = [text.casefold() for text in texts]
             slots = [slot for slot in slots if _contains_any(slot, needles)]
         return filter(None, map(decode_slot, slots))
 

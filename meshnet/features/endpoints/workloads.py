@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+import asyncio
+from collections.abc import AsyncIterator, Container
 from ipaddress import ip_address
 from typing import NamedTuple
 
@@ -23,15 +24,24 @@ class WorkloadRecord(NamedTuple):
     """False for a host without a record. Its ``entry`` has the addresses that it advertises."""
 
 
-async def iter_workloads(mesh: Mesh) -> AsyncIterator[WorkloadRecord]:
+async def search_records(
+    table: EndpointTable, hosts: Container[PeerName], *texts: str
+) -> AsyncIterator[tuple[PeerName, Entry]]:
+    """Yield the records of ``hosts`` that `EndpointTable.of` selects, without delaying frames."""
+    for host in filter(hosts.__contains__, table.hosts()):
+        async for entry in iter_cooperatively(table.of(host, *texts)):
+            yield host, entry
+        await asyncio.sleep(0)
+
+
+async def iter_workloads(mesh: Mesh, *texts: str) -> AsyncIterator[WorkloadRecord]:
     """Yield the records of all known peers, reachable or not, and then the hosts that have none.
 
-    It yields to the event loop between batches, so as not to delay frames.
+    ``texts`` are as for `search_records`. A host whose record they skip counts as having none.
     """
     table = mesh.channel(CHANNEL.name, EndpointTable).value
     nicknames, unlisted = mesh.nicknames(), mesh.addresses_of_hosts()
-    entries = ((peer, e) for peer in table.hosts() if peer in nicknames for e in table.of(peer))
-    async for peer, entry in iter_cooperatively(entries):
+    async for peer, entry in search_records(table, nicknames, *texts):
         yield WorkloadRecord(peer, nicknames[peer], entry, is_published=True)
         if entry.kind == "host":
             unlisted.pop(peer, None)
