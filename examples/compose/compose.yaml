@@ -49,6 +49,9 @@ services:
     image: redis:7-alpine
     command: [redis-server, --appendonly, "yes", --dir, /data, --protected-mode, "no"]
     volumes: ["data:/data"]
+    # If this host dies, connections through the VIP are reset. Direct ones would hang.
+    labels:
+      meshnet.service.ports: "6379"
     profiles: [data]
 
   cache:

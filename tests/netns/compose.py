@@ -220,10 +220,10 @@ def list_replicas(shop):
     return [each for host in shop.hosts for each in host.list_containers("web")]
 
 
-def get_vip(host, project):
-    """Return the IPv4 VIP of a project's service `web`, or None."""
+def get_vip(host, project, name="web"):
+    """Return the IPv4 VIP of a project's service, or None."""
     rows = host.call_api(f"services?project={project}")["services"]
-    return next((row["addresses"][0] for row in rows if row["name"] == "web"), None)
+    return next((row["addresses"][0] for row in rows if row["name"] == name), None)
 
 
 def list_backends(host):

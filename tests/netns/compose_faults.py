@@ -84,16 +84,16 @@ def kill_host(shop):
 
 
 @contextlib.contextmanager
-def stop_database(shop):
-    signalled_at = _stop_service(shop.hosts[0], "db")
+def stop_cache(shop):
+    signalled_at = _stop_service(shop.hosts[0], "cache")
     try:
         yield signalled_at
     finally:
-        shop.hosts[0].compose("--profile data start db")
+        shop.hosts[0].compose("--profile data start cache")
 
 
 def use_wrong_port(shop):
-    return _redeploy_web(shop, 'DB_PORT: "6379"', 'DB_PORT: "6380"')
+    return _redeploy_web(shop, 'CACHE_PORT: "11211"', 'CACHE_PORT: "11212"')
 
 
 def misspell_name(shop):
@@ -250,19 +250,20 @@ FAULTS = {
         "proxy@host-1 web:8000",
         "host-unreachable",
     ),
-    "stopped-database": Fault(
-        stop_database,
-        Symptom(("web", "db", "stopped"), "web -> db"),
-        "web@host-2 db.shop.mesh.internal:6379",
+    # The cache has no VIP, so the next two faults concern a direct connection.
+    "stopped-cache": Fault(
+        stop_cache,
+        Symptom(("web", "cache", "stopped"), "web -> cache"),
+        "web@host-2 cache.shop.mesh.internal:11211",
         "stopped",
-        "lookup web -> .*db",
+        "lookup web -> .*cache",
     ),
     "wrong-port": Fault(
         use_wrong_port,
-        Symptom(("web", "db", "6380", "refuse"), "web -> db: refused tcp/6380"),
-        "web@host-2 db:6380",
+        Symptom(("web", "cache", "11212", "refuse"), "web -> cache: refused tcp/11212"),
+        "web@host-2 cache:11212",
         "no-listener",
-        "refused web -> .*db.*:6380",
+        "refused web -> .*cache.*:11212",
     ),
     "misspelt-name": Fault(
         misspell_name,
