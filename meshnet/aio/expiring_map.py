@@ -55,7 +55,15 @@ class ExpiringMap[V](Map[V]):
         return value
 
     def __len__(self) -> int:
-        return sum(1 for _ in self._iter_items())
+        entries, others = self._channel.value, self._filter.find_invalid(self._is_value)
+        hidden = (VALUE + key for key in self._expiry.list_hidden())
+        return (
+            len(entries) - len(others) - sum(key in entries and key not in others for key in hidden)
+        )
+
+    def _is_value(self, entry_key: str, raw: bytes) -> bool:
+        self._expiry.observe(key := entry_key[1:])  # `list_hidden` must know of every change.
+        return entry_key.startswith(VALUE) and self._is_decodable(key, raw)
 
     def _iter_entries(self) -> Iterator[tuple[str, bytes]]:
         for key, raw in self._channel.value.items():

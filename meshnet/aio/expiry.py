@@ -86,7 +86,7 @@ class Expiry:
 
     def is_hidden(self, key: str) -> bool:
         """Return True if ``key`` has expired, and its entries are yet to be removed."""
-        lifetime, now = self._observe(key), clock.now()
+        lifetime, now = self.observe(key), clock.now()
         if lifetime is None or now < lifetime.expire_at:
             return False
         if now < lifetime.remove_at and any(map(self._is_running, lifetime.lives)):
@@ -94,7 +94,13 @@ class Expiry:
         self._lifetimes[key] = lifetime._replace(lives=())
         return True
 
-    def _observe(self, key: str) -> _Lifetime | None:
+    def list_hidden(self) -> list[str]:
+        """Return the hidden keys among those that have been observed."""
+        now = clock.now()
+        overdue = [key for key, lifetime in self._lifetimes.items() if lifetime.expire_at <= now]
+        return list(filter(self.is_hidden, overdue))
+
+    def observe(self, key: str) -> _Lifetime | None:
         """Return the lifetime of a key, which starts anew if its stamps have changed."""
         entries, known = self.channel.value, self._lifetimes.get(key)
         stamps = entries._list_values(STAMP + key)
@@ -142,14 +148,14 @@ class Expiry:
         self.is_loaded.set()
         steps = count()
         async for change in changes:
-            self._observe(change.key[1:])
+            self.observe(change.key[1:])
             if next(steps) % _KEYS_PER_STEP == 0:
                 await asyncio.sleep(0)
 
     async def _observe_all(self, entry_keys: list[str]) -> None:
         for keys in batched(entry_keys, _KEYS_PER_STEP, strict=False):
             for key in keys:
-                self._observe(key[1:])
+                self.observe(key[1:])
             await asyncio.sleep(0)
 
     async def _sweep(self) -> None:

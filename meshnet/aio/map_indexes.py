@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Any
+from collections.abc import Set as AbstractSet
 
 from meshnet.core.gossip.channels.open_channel import OpenChannel
 from meshnet.crdt.base import KeyChange
@@ -30,8 +30,8 @@ class KeyFilter:
             if len(self._unchecked) > MAX_UNCHECKED_KEYS:
                 self._unchecked = None
 
-    def count_invalid(self, is_valid: Callable[[str, bytes], bool]) -> int:
-        """Return the number of values that fail ``is_valid``, which is the same in each call."""
+    def find_invalid(self, is_valid: Callable[[str, bytes], bool]) -> AbstractSet[str]:
+        """Return the keys whose values fail ``is_valid``, which is the same in each call."""
         entries = self._opened.value
         items: Iterable[tuple[str, bytes]]
         if self._unchecked is None:
@@ -41,7 +41,7 @@ class KeyFilter:
             items = ((key, entries[key]) for key in self._unchecked if key in entries)
         self._invalid.update(key for key, raw in items if not is_valid(key, raw))
         self._unchecked = set()
-        return len(self._invalid)
+        return self._invalid
 
 
 class Mirror:
@@ -60,7 +60,7 @@ class Mirror:
         self.puts: dict[str, Put] = opened.value._copy_winners()
         opened.listeners.add(self)
 
-    def handle_changes(self, changes: list[Any]) -> None:
+    def handle_changes(self, changes: list[KeyChange]) -> None:
         keys = [change.key for change in changes]
         self.puts.update(dict.fromkeys(keys, self.CHANGING))
         get_winner = self._opened.value._dots.get_winner

@@ -3,8 +3,10 @@
 import asyncio
 import contextlib
 import math
+import random
 import shutil
 import time
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -86,6 +88,25 @@ def test_a_key_lives_for_its_ttl_after_its_last_put_or_touch(pass_time):
             pass_time(0.6 * TTL_S)
             assert not here
             await until(lambda: count_entries(here) == count_entries(there) == 0)
+
+    asyncio.run(test())
+
+
+def test_len_equals_the_number_of_iterated_keys_before_and_after_a_sweep(pass_time):
+    async def test():
+        rng, lengths = random.Random(1), set()
+        async with replica() as (a, here), replica(a) as (b, there):
+            for _ in range(50):
+                sessions, key = rng.choice([here, there]), str(rng.randrange(6))
+                await rng.choice(
+                    [partial(sessions.put, value=""), sessions.touch, sessions.remove]
+                )(key)
+                pass_time(rng.choice([0, 0, TTL_S / 3]))
+                assert len(sessions) == len(list(sessions))
+                lengths.add(len(sessions))
+                if rng.random() < 0.2:
+                    await settle(a, b)
+        assert len(lengths) > 2
 
     asyncio.run(test())
 

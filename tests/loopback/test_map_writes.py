@@ -1,6 +1,7 @@
 """A map's writes return early and travel in batches, but none is lost, late or seen in part."""
 
 import asyncio
+import itertools
 import random
 import threading
 
@@ -11,6 +12,8 @@ from loopback.test_shared_map import crash, mesh, run
 from meshnet import BYTES, JSON, TEXT, Codec, MeshConfig, sync
 from meshnet.aio import map_indexes, shared_map
 from meshnet.core.gossip.channels import validation
+from meshnet.core.gossip.state.merkle import MerkleTree
+from meshnet.crdt import LwwMap, OrMap
 from meshnet.errors import DeliveryError, LocalProtocolError, StateError
 from meshnet.testing import MemoryState
 from support.polling import until
@@ -82,6 +85,52 @@ def test_stop_reports_the_loss_of_a_put_that_was_not_signed_yet(monkeypatch):
     run(test)
 
 
+@pytest.mark.parametrize("has_state", [False, True])
+def test_no_write_beside_a_stop_returns_and_is_then_lost(has_state):
+    async def test():
+        async with mesh() as reader:
+            at_reader, returned = await reader.map("m"), []
+            writer = await mesh(reader.address, state=MemoryState() if has_state else None).start()
+            shared = await writer.map("m")
+
+            async def write():
+                with pytest.raises(LocalProtocolError):  # noqa: PT012
+                    for key in map(str, itertools.count()):
+                        await shared.put(key, b"")
+                        returned.append(key)
+                        await asyncio.sleep(0.001)
+
+            writing = asyncio.create_task(write())
+            await until(lambda: len(returned) > 3)
+            await asyncio.gather(writer.stop(), writing)
+            if has_state:
+                assert set(await read_disk(writer.state)) >= set(returned)
+            else:
+                await until(lambda: set(at_reader) >= set(returned))
+
+    run(test)
+
+
+@pytest.mark.parametrize("kind", [OrMap, LwwMap])
+def test_size_of_a_memoryview_counts_in_bytes(kind):
+    async def test():
+        async with mesh() as peer:
+            with pytest.raises(ValueError, match="24000"):
+                await peer.channel("m", kind).update(
+                    kind.put, "k", memoryview(bytes(24000)).cast("d")
+                )
+
+    run(test)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_json_codec_reads_files_as_people_save_them(encoding):
+    for text in '{"k": "é"}', ' {"k": "é"}\r\n', '{"k": "é"}\n':
+        assert JSON.decode(text.encode(encoding)) == {"k": "é"}
+    with pytest.raises(ValueError, match="Extra"):
+        JSON.decode("1 2".encode(encoding))
+
+
 def test_put_refuses_what_does_not_fit_before_it_returns(monkeypatch):
     monkeypatch.setattr(validation, "MAX_FRAGMENT_BYTES", 5000)
 
@@ -116,14 +165,21 @@ def test_endless_puts_let_other_tasks_run():
 
 
 @pytest.mark.usefixtures("small_parts")
-def test_parts_of_put_all_share_a_signature_and_reach_the_disk():
+def test_parts_of_put_all_are_hashed_in_steps_and_share_a_signature(monkeypatch):
+    batches, updated = [], MerkleTree.updated
+
+    def record_batch(tree, changes):
+        batches.append(list(changes))
+        return updated(tree, batches[-1])
+
+    monkeypatch.setattr(MerkleTree, "updated", record_batch)
+
     async def test():
         async with mesh(state=MemoryState()) as peer:
             shared = await peer.map("m")
-            await shared.put("key 7", b"old")
-            before = count_signatures(peer, shared)
             await shared.put_all(MANY)
-            assert count_signatures(peer, shared) == before + 1
+            assert count_signatures(peer, shared) == 1
+            assert max(map(len, batches)) < 100
             assert await read_disk(peer.state) == shared.snapshot() == MANY
 
     run(test)

@@ -98,6 +98,8 @@ def test_deferred_tree_equals_the_updated_one(batches, built_early):
         updated.append(updated[-1].updated(changes))
         assert deferred[-1].max_size_bytes >= updated[-1].size_bytes
         if number in built_early:
+            for _ in deferred[-1].iter_build_steps() if number % 2 else ():
+                pass
             assert deferred[-1].digest == updated[-1].digest
     for one, other in zip(deferred[::-1], updated[::-1], strict=True):
         assert (one.digest, one.max_size_bytes) == (other.digest, other.size_bytes)
