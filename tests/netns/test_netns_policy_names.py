@@ -266,6 +266,17 @@ def test_commands_use_the_name_before_and_after_its_rule_exists(scene):
         wait_until(shows_traffic, TIMEOUT_S, "the named flow")
 
 
+def test_suggestion_has_only_a_name_that_the_client_itself_has_looked_up(site, scene):
+    scene.allow()
+    intruder = attach_labelled(scene.host, site.box())
+    scene.outside.publish("planted.example", FIRST, OTHER)
+    assert scene.look_up() == [FIRST]
+    assert look_up(intruder, scene.server, "planted.example")
+    assert scene.list_reached(FIRST, OTHER) == []
+    rules = scene.host.call_api("GET", "policy/suggest")["policies"]["api"]["connect"]
+    assert {each["to"] for each in rules} == {NAME, OTHER}
+
+
 def test_mesh_without_a_name_in_a_rule_loads_none_of_the_modules_for_names(site):
     def list_loaded():
         names = "policy.leases", "engine.resolved", "server.reporter", "server.addresses"

@@ -81,5 +81,5 @@ def test_service_follows_its_api_through_a_takeover_and_reaches_nothing_else(sit
     assert reaches(NAME)
     assert_confined()
     refused = host.call_api("policy/refused?source=shop-api-1")["flows"]
-    assert "other.example" in {each["destination_name"] for each in refused}
+    assert "other.example" in {each["destination_selector"] for each in refused}
     assert NAME not in {each["destination_name"] for each in refused}

@@ -92,10 +92,7 @@ class LeaseTable:
         if len(own) > MAX_LEASES_PER_CLIENT:
             self._remove(next(iter(own)))
         elif len(self) > MAX_LEASES:
-            largest, idlest = max(self._accounts.values(), key=len), next(iter(self._accounts))
-            self._remove(
-                next(iter(largest if len(largest) > FAIR_SHARE else self._accounts[idlest]))
-            )
+            self._remove(self._choose_victim())
         self.named_count += ("", lease.address) not in self._names
         for key in (lease.client, lease.address), ("", lease.address):
             self._names.pop(key, None)
@@ -130,12 +127,19 @@ class LeaseTable:
                 yield ResolvedUpdate(key, None)
 
     def find_name(self, address: bytes, client: str = "") -> str:
-        """Return the name that ``client``, or else any client, last resolved to ``address``."""
-        return self._names.get((client, address)) or self._names.get(("", address), "")
+        """Return the name that ``client``, by default any client, last resolved to ``address``."""
+        return self._names.get((client, address), "")
 
     def list_leases(self) -> dict[Lease, float]:
         """Return a copy of all leases, with their expiry."""
         return self._expiries.copy()
+
+    def _choose_victim(self) -> Lease:
+        """Return the lease to evict from a full table. Those of the names in rules go last."""
+        unmatched = [own for (_, is_matched), own in self._accounts.items() if not is_matched]
+        accounts = unmatched or list(self._accounts.values())
+        largest = max(accounts, key=len)
+        return next(iter(largest if len(largest) > FAIR_SHARE else accounts[0]))
 
     def _is_matched(self, lease: Lease) -> bool:
         return not self.patterns.isdisjoint(list_patterns(lease.name))

@@ -17,6 +17,8 @@ from meshnet.aio.tasks import Tasks, iter_cooperatively
 from meshnet.errors import MeshError, TapError
 from meshnet.feature import Node
 from meshnet.features.dns import Lookup, provide_dns_service
+from meshnet.features.endpoints import CHANNEL as ENDPOINTS
+from meshnet.features.endpoints import EndpointTable
 from meshnet.features.policy import LEASES_FILE, provide_policy
 from meshnet.features.policy.leases import MIN_LEASE_S, Lease, LeaseTable
 from meshnet.features.policy.messages import Refusal
@@ -74,12 +76,25 @@ class NameTracker:
         self._needed_until = clock.now() + MIN_LEASE_S
         await self._configure_server()
 
-    def name_destination(self, refusal: Refusal) -> Refusal:
-        """Add the name that the client has resolved, also as the ``to`` that would admit it."""
-        address = ip_address(refusal.destination)
-        name = self.table.find_name(address.packed, refusal.source)
-        selector = name if "." in name and list_admitting(name, address) else ""
-        return refusal._replace(destination_name=name, destination_selector=selector)
+    async def name_destinations(self, refusals: Iterable[Refusal]) -> list[Refusal]:
+        """Add each destination's DNS name, also as a ``to`` if the client itself has resolved it.
+
+        Any container can resolve a name of its own to any address, and must not get a rule for it
+        into another container's policy.
+        """
+        mesh, siblings, named = self._node.mesh, dict[str, list[str]](), []
+        table = mesh.channel(ENDPOINTS.name, EndpointTable).value
+        async for entry in iter_cooperatively(table.of(mesh.name)):
+            addresses = list(map(str, (*entry.addresses, *entry.local_addresses)))
+            siblings |= dict.fromkeys(addresses, addresses)
+        async for refusal in iter_cooperatively(refusals):
+            server = ip_address(refusal.destination)
+            clients = siblings.get(refusal.source, [refusal.source])
+            own = next(filter(None, (self.table.find_name(server.packed, c) for c in clients)), "")
+            name = own or self.table.find_name(server.packed)
+            selector = own if "." in own and list_admitting(own, server) else ""
+            named.append(refusal._replace(destination_name=name, destination_selector=selector))
+        return named
 
     async def map_admitting(self, servers: Collection[str]) -> dict[str, tuple[str, ...]]:
         """Return each ``to`` that would admit one of the ``servers``, by its address."""
@@ -97,14 +112,16 @@ class NameTracker:
             await self._node.shared(provide_dns_service).started()
             await self._configure_server()
 
-    async def save(self) -> None:
-        """Write the leases of the names in the rules, if they have changed."""
+    async def save(self) -> int:
+        """Write the leases of the names in the rules if they have changed; return their number."""
         if self._is_unsaved.is_set():
             self._is_unsaved.clear()
             leases, patterns = self.table.list_leases(), self.table.patterns
             writing = asyncio.to_thread(write_leases, self._path, leases, patterns)
             with contextlib.suppress(MeshError, OSError):  # The node reports a failing disk.
-                await wait_shielded(asyncio.ensure_future(writing))
+                await wait_shielded(written := asyncio.ensure_future(writing))
+                return written.result()
+        return 0
 
     async def _configure_server(self) -> None:
         if (dns := self._node.shared(provide_dns_service).running) is not None:
@@ -130,8 +147,8 @@ class NameTracker:
     async def _save_changes(self) -> None:
         while True:
             await self._is_unsaved.wait()
-            await self.save()
-            await asyncio.sleep(len(self.table) * _PAUSE_PER_LEASE_S)
+            count = await self.save()
+            await asyncio.sleep(count * _PAUSE_PER_LEASE_S)
 
     async def _expire_leases(self) -> None:
         purge_at = clock.now() + _PURGE_INTERVAL_S
@@ -147,15 +164,15 @@ class NameTracker:
             await self._configure_server()
 
 
-def _find_in_use(addresses: Collection[bytes]) -> set[bytes]:
+def _find_in_use(addresses: Collection[bytes]) -> Collection[bytes]:
     """Return the servers of the open connections that may have one of the ``addresses``."""
-    with contextlib.suppress(OSError):  # Without ctnetlink, the enforcer cuts no connection either.
+    with contextlib.suppress(OSError):
         return {each.flow.original.destination for each in conntrack.iter_entries(addresses)}
-    return set()
+    return addresses
 
 
-def write_leases(path: Path, leases: dict[Lease, float], patterns: frozenset[str]) -> None:
-    """Store the leases whose names match ``patterns``. Raises OSError."""
+def write_leases(path: Path, leases: dict[Lease, float], patterns: frozenset[str]) -> int:
+    """Store the leases whose names match ``patterns``, and return their number. Raises OSError."""
     rows = [
         (client, name, address.hex(), is_forwarded, expires_at)
         for (client, name, address, is_forwarded), expires_at in leases.items()
@@ -165,6 +182,7 @@ def write_leases(path: Path, leases: dict[Lease, float], patterns: frozenset[str
         write_record_file(path, json.dumps(rows).encode())
     else:
         path.unlink(missing_ok=True)
+    return len(rows)
 
 
 def read_leases(path: Path) -> dict[Lease, float]:

@@ -197,10 +197,8 @@ async def _list_refusals(
     found = [each async for each in iter_cooperatively(recorded) if _matches(each, request, now)]
     latest = heapq.nlargest(rpc.MAX_REFUSALS, found, key=lambda each: each.last_seen)
     if open_names and any(map(_is_outbound, latest)) and (names := await open_names()):
-        latest = [
-            names.name_destination(each) if _is_outbound(each) else each
-            async for each in iter_cooperatively(latest)
-        ]
+        named = await names.name_destinations(filter(_is_outbound, latest))
+        latest = [*named, *(each for each in latest if not _is_outbound(each))]
     rows = [_build_row(each, now) async for each in iter_cooperatively(latest)]
     ranges = (*addresses.ranges, addresses.twins.network) if addresses is not None else ()
     return rpc.RefusalsResponse(tuple(rows), len(found) - len(rows), tuple(map(str, ranges)))

@@ -104,11 +104,9 @@ async def test_look_up_is_reported_again_after_a_failure_or_a_change():
     node.is_down = True
     unadmitted = node.report("api.pay.example")
     await until(lambda: node.failures)
-    node.is_down = False
-    await node.report("other.pay.example")
     assert not unadmitted.done()
-    node.names.clear()
-    await node.report("api.pay.example")
+    node.is_down = False
+    await unadmitted
     await node.report("api.pay.example", is_forwarded=True)
     node.reporter.configure(2, ["api.pay.example"], [])
     await node.report("api.pay.example")

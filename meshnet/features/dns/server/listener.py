@@ -50,7 +50,7 @@ class Forwarded(NamedTuple):
 
     client: str
     response: bytes
-    is_forwarded_domain: bool
+    is_forwarded: bool
     resolved_at: float
 
 

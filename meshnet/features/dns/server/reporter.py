@@ -25,6 +25,8 @@ _MAX_QUEUED = 512
 _MAX_BATCH = 128
 # Batches the look-ups that nothing waits for, because each request delays the node's frames.
 _BACKGROUND_PAUSE_S = 0.2
+# These outlast a node that is briefly busy. After them, the next look-up is reported again.
+_MAX_ATTEMPTS, _RETRY_S = 25, 0.2
 
 _Queue = asyncio.Queue[tuple[Lookup, int, asyncio.Event]]
 
@@ -55,6 +57,7 @@ class LookupReporter:
             return
         if time.monotonic() >= self._clear_at or len(self._reported) >= _MAX_CACHED:
             self._reported, self._clear_at = {}, time.monotonic() + _CACHE_S
+        # A flooding client gets no time, and so cannot fill the queue that the others wait on.
         is_awaited = timeout_s > 0 and not self._patterns.isdisjoint(list_patterns(lookup.name))
         key = hash((lookup.client, lookup.name, lookup.addresses, lookup.is_forwarded, is_awaited))
         with contextlib.suppress(
@@ -81,16 +84,17 @@ class LookupReporter:
         self, lookups: Sequence[Lookup], events: dict[int, asyncio.Event], **fields: object
     ) -> None:
         rows = [{name: getattr(each, name) for name in each.__match_args__} for each in lookups]
-        try:
-            await asyncio.to_thread(self._post, {"lookups": rows, **fields})
-        except ApiError:
-            # The responses wait on, because a stopping node is about to end this process. A client
-            # would otherwise cache an address that the next node does not know.
-            for key in events:
-                self._reported.pop(key, None)
-        else:
-            for event in events.values():
-                event.set()
+        # After a failure the responses wait on, because a stopping node is about to end this
+        # process. A client would otherwise cache an address that the next node does not know.
+        for _ in range(_MAX_ATTEMPTS):
+            with contextlib.suppress(ApiError):
+                await asyncio.to_thread(self._post, {"lookups": rows, **fields})
+                for event in events.values():
+                    event.set()
+                return
+            await asyncio.sleep(_RETRY_S)
+        for key in events:
+            self._reported.pop(key, None)
 
 
 def _parse_lookup(forwarded: Forwarded) -> Lookup | None:

@@ -229,7 +229,7 @@ class Suggester:
         elif direction == "ingress" and _is_address(peer):
             yield "a rule for an address admits no new client; for a public port, remove `from`"
         elif _is_address(peer) and is_public(peer.network_address):
-            yield f"no look-up gave {_describe_peer(peer)}; if it can change, write its DNS name"
+            yield f"the client looked up no name for {_describe_peer(peer)}, which may change"
 
 
 def predict_ingress(

@@ -161,8 +161,8 @@ def test_address_stays_while_any_of_its_names_has_a_rule():
         host.allow(*destinations)
         verdicts.append(host.allows(SERVER))
     assert verdicts == [False, True, True, False]
-    names = (host.table.find_name(ip_address(SERVER).packed, each) for each in (OWN, "10.0.1.3"))
-    assert list(names) == [NAME, "other.example"]
+    names = (host.table.find_name(ip_address(SERVER).packed, each) for each in (OWN, "", "::1"))
+    assert list(names) == [NAME, "other.example", ""]
 
 
 @pytest.mark.parametrize("seed", seeds(3))
@@ -182,6 +182,22 @@ def test_flooding_clients_evict_only_their_own_leases(seed, monkeypatch):
         assert len(host.table) <= 64
     assert host.allows(SERVER)
     assert len(host.engine.compiler.index.workloads) <= 65
+
+
+def test_names_without_a_rule_evict_no_lease_of_a_rule(monkeypatch):
+    monkeypatch.setattr(leases, "MAX_LEASES", 8)
+    host = Host(NAME)
+    host.resolve(NAME, SERVER)
+    for number in range(50):
+        host.resolve("other.example", PUBLIC[1], f"10.0.9.{number}")
+    assert (host.allows(SERVER), len(host.table)) == (True, 8)
+
+
+def test_expired_lease_spares_no_connection_to_a_workload():
+    host = Host(NAME)
+    host.put_endpoint(THEIRS, SERVER)
+    host.resolve(NAME, SERVER)
+    assert not host.allows(SERVER, EXPIRY, is_open=True)
 
 
 def test_departed_clients_make_room_before_an_active_one(monkeypatch):
