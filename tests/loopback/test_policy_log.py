@@ -44,10 +44,11 @@ def test_each_change_is_logged_once_with_its_writer(caplog):
                 await change("member", {}, ["db"], ("removed", "db"))
                 await change("a", {"db": b"3"}, (), ("added", "db"))
                 await change("b", {}, ["db"], ("removed", "db"))
+                await change("a", {"/guards": b"{}"}, (), ("added", "guards"))
             caplog.clear()
             async with run_features(meshes[0], [policy.FEATURE]):
                 await wait_until(lambda: list_lines(caplog))
-                assert list_lines(caplog) == [("policies loaded", "web", None)]
+                assert list_lines(caplog) == [("policies loaded", "guards web", None)]
 
     caplog.set_level(logging.INFO, "meshnet")
     asyncio.run(asyncio.wait_for(test(), 60))

@@ -81,7 +81,7 @@ class CachedSwitch(Switch):
 
     def is_spoofed(self, mac: bytes, peer: PeerName) -> bool:
         """Return True if the worker's cache places ``mac`` elsewhere. Only the node can move it."""
-        return self._locations.get(mac, peer) != peer
+        return self._locations.get(mac, peer) != peer or super().is_spoofed(mac, peer)
 
     def from_local(self, frame: bytes, _now: float) -> PeerName | Verdict:
         """Return the peer that a worker sends a local frame to, or FLOOD to punt it to the node."""

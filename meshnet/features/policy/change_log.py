@@ -7,6 +7,7 @@ from collections.abc import Mapping
 
 from meshnet.aio.mesh import Mesh
 from meshnet.aio.record_store import RecordStore
+from meshnet.features.policy.native.records import GUARDS_KEY
 
 _log = logging.getLogger("meshnet")
 
@@ -18,10 +19,10 @@ async def log_changes(mesh: Mesh, store: RecordStore, *, had_channel: bool) -> N
     """
     old: Mapping[str, bytes] = store.records if had_channel else {}
     if old:
-        _log.info("policies loaded", extra={"text": " ".join(sorted(old))})
+        _log.info("policies loaded", extra={"text": " ".join(map(_format_name, sorted(old)))})
     async for new in store.changes():
         for name in sorted({name for name, _ in old.items() ^ new.items()}):
-            fields = {"text": name}
+            fields = {"text": _format_name(name)}
             if (writer := store.find_writer(name)) is not None:
                 fields["peer"] = writer.short
                 fields["nickname"] = mesh.nicknames().get(writer, writer.short)
@@ -32,3 +33,7 @@ async def log_changes(mesh: Mesh, store: RecordStore, *, had_channel: bool) -> N
             else:
                 _log.info("policy removed", extra=fields)
         old = new
+
+
+def _format_name(key: str) -> str:
+    return "guards" if key == GUARDS_KEY else key

@@ -142,7 +142,7 @@ _BRIDGE_SKELETON = _CHAINS + guards.build_skeleton(
 # no peer's frame from that address. A fast path's device bypasses the switch.
 _PROBE_CHAIN = f"""
 chain from_probe {{{{
-  iifname "{{tap}}" accept
+  iifname "{{tap}}" meta l4proto {{{{ tcp, udp }}}} accept
   goto {IMPERSONATED}
 }}}}
 """

@@ -12,6 +12,7 @@ from meshnet.core.switch.switch import (
     Switch,
     Verdict,
 )
+from meshnet.core.workers.worker import CachedSwitch
 from meshnet.wire.packets import PROBE_MAC
 from support.samples import ALICE, BOB, BROADCAST, ethernet, mac
 
@@ -219,7 +220,9 @@ def test_move_history_is_limited(switch: Switch, monkeypatch: pytest.MonkeyPatch
     assert len(switch._move_history) == 3
 
 
-def test_no_peer_may_send_from_the_address_of_the_firewall_probes(switch: Switch) -> None:
+@pytest.mark.parametrize("kind", [Switch, CachedSwitch])
+def test_no_peer_may_send_from_the_address_of_the_firewall_probes(kind: type[Switch]) -> None:
+    switch = kind(DEFAULT_OVERLAY_MTU)
     switch.owners.reachable = {ALICE.name}
     switch.owners.announce(PROBE_MAC, ALICE.name, 0)
     for peer in ALICE, BOB:
