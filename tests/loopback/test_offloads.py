@@ -243,3 +243,21 @@ def test_unsupported_offload_is_reported_with_its_reason(monkeypatch: pytest.Mon
     monkeypatch.setattr(udp, "_UDP_SEGMENT", 999)
     offloads, _ = asyncio.run(transfer())
     assert offloads["gso"].startswith("on loopback: ")
+
+
+def test_burst_after_a_streak_of_lone_frames_is_complete_and_in_order() -> None:
+    async def exchange(left: MemoryOffloadPort, right: MemoryOffloadPort) -> None:
+        async with local_mesh(port=left) as a, local_mesh(a.address, port=right) as b:
+            await b.wait_connected()
+            right.send(ethernet(b"\xff" * 6, TO))
+            await left.receive()
+            headers = ethernet(TO, FROM)
+            # The burst starts at each position between two checks for a second frame.
+            for streak in range(2 * udp.LONE_STREAK, 3 * udp.LONE_STREAK):
+                for count in (*[1] * streak, 20):
+                    for number in range(count):
+                        left.send(headers + bytes([number]))
+                    assert await receive_payload(right, headers, count) == bytes(range(count))
+
+    with closing(MemoryOffloadPort()) as left, closing(MemoryOffloadPort()) as right:
+        asyncio.run(exchange(left, right))

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from meshnet.aio import clock
 from meshnet.aio.driver.frame_io import MAX_BURST_FRAMES, PortIO
-from meshnet.aio.net.udp import IDLE_GAP_S, UdpSocket
+from meshnet.aio.net.udp import IDLE_GAP_S, LONE_STREAK, UdpSocket
 from meshnet.core.multicast.packets import find_group
 from meshnet.errors import DropReason
 from meshnet.ports import Offload, OffloadPort
@@ -72,6 +72,7 @@ class OffloadIO(PortIO):
         self._read_limit = MAX_BURST_FRAMES
         self._alone_at = 0.0
         """If the last packet was alone, the time after which the next one probably is too."""
+        self._lone_streak = 0
         self._accepts_runs = [not port.offloads.get(each) for each in (Offload.TSO, Offload.USO)]
         """Indexed by `is_udp`. A device that emits no super-frames may not accept them either."""
         self._runs_rejected = [0, 0]
@@ -90,7 +91,11 @@ class OffloadIO(PortIO):
         ):
             self._read_limit = MAX_BURST_FRAMES
             is_alone = len(packets) == 1
-            self._alone_at = now + IDLE_GAP_S if is_alone else inf
+            self._lone_streak = streak = self._lone_streak + 1 if is_alone else 0
+            if streak > LONE_STREAK and streak % LONE_STREAK:
+                self._alone_at = 0.0
+            else:
+                self._alone_at = now + IDLE_GAP_S if is_alone else inf
             if is_alone and not packets[0][GSO_TYPE_OFFSET]:
                 self._send_bundles(packets, now)
             elif _are_segments(map(_get_virtio_header, packets)):
