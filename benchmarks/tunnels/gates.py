@@ -63,11 +63,12 @@ def _compare(row: str, metric: str, baseline: str, limit: float, tunnel: str = "
 
 
 _NEBULA_RATIOS = {
-    ("http", "requests_per_s"): 0.85,
+    ("http", "requests_per_s"): 1.0,
     ("http-new", "requests_per_s"): 0.9,
     ("http-16k", "requests_per_s"): 1.0,
     ("http-16k128-delay", "requests_per_s"): 0.95,
     ("redis", "requests_per_s"): 1.0,
+    ("redis1", "requests_per_s"): 0.8,
     ("udp64", "kpps"): 0.9,
     ("http-fanout", "requests_per_s"): 0.75,
     ("tcp1-loss3", "gbit_per_s"): 0.8,
@@ -86,7 +87,7 @@ _IMPAIRED_ROWS = ("tcp1-loss1", "tcp1-loss3", "tcp4-reorder", "tcp4-100m", "tcp4
 _MUST_NOT_REGRESS = (
     *(key for key in _NEBULA_RATIOS if key[0] not in _IMPAIRED_ROWS),
     ("rtt", "p50_ms"),
-    *((row, "requests_per_s") for row in ("redis1", "pgbench")),
+    ("pgbench", "requests_per_s"),
     *(
         (row, "p99_ms")
         for row in ("rtt", "http", "http-new", "http-16k", "http-fanout", "redis", "redis1")
