@@ -202,12 +202,12 @@ class KubernetesApi:
 
 
 def _connect(connection: HTTPSConnection, timeout_s: float) -> None:
-    """Connect if necessary, and set the timeout of each read and write."""
+    """Connect if necessary, and set the socket options and the timeout of each read and write."""
     if connection.sock is None:
         connection.timeout = min(timeout_s, _CONNECT_TIMEOUT_S)
         connection.connect()
-        for option in _SOCKET_OPTIONS:
-            connection.sock.setsockopt(*option)
+    for option in _SOCKET_OPTIONS:
+        connection.sock.setsockopt(*option)
     connection.sock.settimeout(timeout_s)
 
 
