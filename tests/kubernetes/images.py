@@ -208,7 +208,7 @@ def build_meshnet_image(scratch: Path, *, quick: bool = False) -> Image:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     project["optional-dependencies"].pop("dev")
     locks = (f"deploy/locks/{name}.txt" for name in ("build", "interpreter", "runtime"))
-    inputs = ("deploy/Containerfile", "tools/interpreter.sh", *locks)
+    inputs = ("deploy/Containerfile", "tools/image_bytecode.py", "tools/interpreter.sh", *locks)
     recipe = _hash([(ROOT / name).read_text() for name in inputs], project)
     paths = sorted(path for path in ROOT.glob("meshnet/**/*") if "__pycache__" not in path.parts)
     source = _hash(

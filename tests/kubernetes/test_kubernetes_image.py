@@ -1,19 +1,31 @@
 """The image that deploy/Containerfile produces, run by containerd."""
 
 import re
+import sys
 
-from kubernetes.hosts import wait_until
+from kubernetes.hosts import run, wait_until
 from kubernetes.images import MESHNET_IMAGE
 from support.interpreter import CHECK_HOST_FILES
 
 # Prints the modules of the node and of the API client that the interpreter has to compile.
 LIST_UNCOMPILED = """
-import os, sys
+from importlib.machinery import SourceFileLoader
+
+def report(loader, *arguments, compile=SourceFileLoader.source_to_code, **options):
+    print(loader.name)
+    return compile(loader, *arguments, **options)
+
+SourceFileLoader.source_to_code = report
 import meshnet.features.kubernetes.api.client, meshnet.node.__main__
-for name, module in list(sys.modules.items()):
-    cached = module.__spec__ and module.__spec__.cached
-    if cached and not os.path.exists(cached):
-        print(name)
+"""
+# Prints the description of every command.
+LIST_HELP = """
+from meshnet.__main__ import cli
+
+commands = [cli]
+for command in commands:
+    print(command.name, ascii(command.help))
+    commands += getattr(command, "commands", {}).values()
 """
 
 
@@ -31,6 +43,12 @@ def test_image_has_the_programs_that_the_add_on_runs(cluster):
 
 def test_image_has_the_api_client_and_all_bytecode(cluster):
     assert run_in_image(cluster, "python", "-B", "-c", LIST_UNCOMPILED) == ""
+
+
+def test_optimised_bytecode_keeps_the_help_and_the_assertions(cluster):
+    assert run_in_image(cluster, "python", "-c", LIST_HELP) == run(sys.executable, "-c", LIST_HELP)
+    code = "import dis, meshnet.wire.inplace_aead as module; dis.dis(module)"
+    assert "AssertionError" in run_in_image(cluster, "python", "-c", code)
 
 
 def test_image_has_only_its_own_python(cluster):
