@@ -5,10 +5,13 @@ benchmark needs root.
 """
 
 import asyncio
+import contextlib
 import re
 import signal
 import sys
 import tempfile
+from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -87,8 +90,9 @@ def create_policies(server: MockApiServer, count: int) -> None:
         server.put(build_policy(f"policy-{number}", locate_pod(number * REPLICAS)[1], spec))
 
 
-def start_pod(site: Site, server: MockApiServer) -> int:
-    """Start the launcher with all its paths in the site's directory, and return its PID."""
+@contextlib.contextmanager
+def run_pod(site: Site, server: MockApiServer) -> Iterator[int]:
+    """Run the launcher with all its paths in the site's directory, and yield its PID."""
     (site.directory / "pod-dir").mkdir()
     paths = "api state-dir pod-dir cni-bin-dir cni-conf-dir host-run-dir ready-file"
     with (site.directory / "log").open("wb") as log:
@@ -98,9 +102,11 @@ def start_pod(site: Site, server: MockApiServer) -> int:
             *(f"--ipalloc-range={RANGE}", FEEDER_ADDRESS),
             stdout=log,
         )
-    site.callback(launcher.wait)
-    site.callback(launcher.send_signal, signal.SIGINT)
-    return launcher.pid
+    try:
+        yield launcher.pid
+    finally:  # The end of this thread would kill the launcher, and orphan its node.
+        launcher.send_signal(signal.SIGINT)
+        launcher.wait()
 
 
 def report_memory_mib(label: str, pid: int) -> float:
@@ -121,10 +127,11 @@ async def measure(site: Site, server: MockApiServer, nodes: int) -> None:
         is_listed = report["kubernetes"]["watches"]["pods"]["objects"] == pods
         return is_listed and report["endpoints"]["elsewhere"] == nodes + pods
 
-    async with serve_hosts(nodes, lambda host: create_pods(server, host)) as hosts:
+    async with contextlib.AsyncExitStack() as stack:
+        hosts = await stack.enter_async_context(serve_hosts(nodes, partial(create_pods, server)))
         create_nodes(server, hosts)
         server.compact()
-        pid = start_pod(site, server)
+        pid = stack.enter_context(run_pod(site, server))
         print(f"\n{nodes} Nodes: start {await wait_until_idle(pid, has_loaded):.1f} CPU s")
         report_memory_mib(f"{nodes} Nodes", pid)
         create_policies(server, policies)
