@@ -12,6 +12,7 @@ TOOLS = [
     "awk",
     "bash",
     "cat",
+    "tr",
     "cut",
     "dirname",
     "env",
@@ -35,6 +36,7 @@ def test_failed_download_is_reported_but_not_fatal(
     apt_get: str | None, said: str, tmp_path: Path
 ) -> None:
     shutil.copytree(ROOT / "tools", tmp_path / "tools")
+    shutil.copy(ROOT / ".python-version", tmp_path)
     programs = tmp_path / "bin"
     programs.mkdir()
     for name in TOOLS:

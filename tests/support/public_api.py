@@ -49,7 +49,7 @@ COINCIDENCES = re.compile(
 )
 # Programs receive the instances of these classes, and never call the constructor.
 RECEIVED_CLASSES = re.compile(
-    r"meshnet\.(types\.\w+|(sync\.)?(Channel|Map|Overlay)|http\.messages\.Request"
+    r"meshnet\.(types\.\w+|(sync\.)?(Channel|ExpiringMap|Map|Overlay)|http\.messages\.Request"
     r"|wire\.(HandshakeState|Identity)|testing\.(Host|Outcome|Packet|Timer|Trace))"
 )
 # Python's syntax calls these methods, so a page uses them without naming them.

@@ -21,6 +21,7 @@ _TYPES: tuple[type[Lattice[Any]], ...] = (Counter, LwwRegister, LwwMap, OrSet, O
 
 COVERS = (
     "meshnet.crdt.base:Lattice.from_entries",
+    "meshnet.crdt.base:Lattice._join_each",
     "meshnet.crdt.base:read_counter",
     "meshnet.crdt.base:read_value",
     "meshnet.crdt.counter:Counter.join_entry",
@@ -33,9 +34,10 @@ COVERS = (
     "meshnet.crdt.dot_store:DotStore.join_live",
     "meshnet.crdt.dot_store:DotStore.join_removed",
     "meshnet.crdt.dot_store:DotStore.join_retired",
-    "meshnet.crdt.orset:OrSet._parse_put",
-    "meshnet.crdt.orset:OrMap._parse_put",
-    "meshnet.crdt.observed_remove:_parse_live_key",
+    "meshnet.crdt.puts:parse_keys",
+    "meshnet.crdt.orset:OrSet._parse_puts",
+    "meshnet.crdt.orset:OrMap._parse_puts",
+    "meshnet.crdt.observed_remove:_parse_live_keys",
     "meshnet.crdt.observed_remove:_parse_last",
     "meshnet.crdt.record_map:RecordMap.join_entry",
     "meshnet.crdt.record_map:_parse_version",

@@ -116,6 +116,7 @@ def check(data: bytes) -> None:
                 continue
             paths = fetch.next_paths()
             assert 0 < len(paths) <= MAX_PATHS
+            assert not fetch.is_mostly_new or local_tree.size_bytes < forged.head.size_bytes
             fetch.add_nodes(_build_responses(forged, paths, step, plan))
             # A parent may claim slightly more bytes than its entries actually hold.
             assert fetch.buffered_bytes <= 2**20
@@ -148,7 +149,7 @@ def _build_responses(
         entries = sorted(node.entries, key=lambda entry: hash_key(entry[0]))
         responses[number] = (path, PackedEntries(len(entries), pack_entries(entries)))
     elif step == _PACKED_BYTES:
-        responses[number] = (path, PackedEntries(plan.read_int(), plan.read_sized()))
+        responses[number] = (path, PackedEntries(plan.read_int(), plan.read_rest()))
     return responses
 
 
@@ -183,6 +184,12 @@ def seeds() -> Iterator[bytes]:
         + _valid_entries(40)
         + bytes((0, 2))
     )
+    pair = [(b"a", b""), (b"b", b"")]
+    for raw in (
+        *map(pack_entries, (pair, pair[::-1], pair[:1], [*pair[:1], (bytes(600), b"")])),
+        pack_entries([(b"a", b"value")])[:-1],
+    ):
+        yield nothing + _valid_entries(2) + bytes((0, 1, _PACKED_BYTES, 0, 2)) + raw
     again = bytes((_INNER,)) + b"\x80\x01" + _valid_entries(3) * 2
     yield nothing + inner + bytes((0, 1, _AS_REQUESTED, _RETARGET)) + again + bytes((0, 2))
     yield nothing + bytes((_INNER,)) + b"\0\0"

@@ -5,7 +5,7 @@ As a command's `WORKLOAD[@HOST]`, they split without losing a character.
 
 from collections.abc import Iterator
 
-from meshnet.containers.selectors import parse_workload, strip_host
+from meshnet.containers.selectors import find_literal, parse_workload, strip_host
 from meshnet.errors import PolicyError
 from meshnet.features.policy.native.listing import join_blocks
 from meshnet.features.policy.native.policy_file import parse_file
@@ -65,6 +65,7 @@ def check(data: bytes) -> None:
             text = join_blocks([format_entry(name, build_table(spec))])
             assert parse_file(text).policies == {name: spec}
             assert parse_policy_spec(pack_policy(spec)) == (spec, True)
+            assert find_literal(spec.select) in ("", *(value for _, value in spec.select))
         return
     assert 0 < line <= data.count(b"\n") + data.count(b"\r") + 1
     assert message.isprintable()
