@@ -170,7 +170,12 @@ def _swap_in_staged() -> None:
         _STAGING_DIR.rename(BUNDLE_DIR)
     except OSError as error:  # For example, it is a mount point.
         raise ConfigError(f"cannot replace {BUNDLE_DIR}: {error.strerror}") from error
-    _delete(_BACKUP_DIR)
+
+
+def remove_replaced() -> None:
+    """Delete the copy that `activate` has replaced. This can take seconds, so let the node run."""
+    if BUNDLE_DIR.exists():  # After an interrupted swap, it may be the only copy.
+        _delete(_BACKUP_DIR)
 
 
 def _read_manifest() -> Any:

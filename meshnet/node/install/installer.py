@@ -33,7 +33,7 @@ from meshnet.node.host.bridge_name import find_managed_bridge
 from meshnet.node.host.overlay_mtu import read_mtu_record
 from meshnet.node.install import identity, keep_open, membership, paths, weave
 from meshnet.node.install.arguments import load_config, parse_node_options
-from meshnet.node.install.bundle import Bundle
+from meshnet.node.install.bundle import Bundle, remove_replaced
 from meshnet.node.install.config_editor import (
     TomlValue,
     as_list,
@@ -678,6 +678,7 @@ def _apply(
     names = [str(file.path) for file in changed]
     has_program = program.is_installed
     if not has_program:
+        remove_replaced()  # A failed run may have left it.
         program.build()
         names.insert(0, str(paths.PROGRAM))
     was_running = manager.is_running
@@ -710,6 +711,8 @@ def _apply(
         causes = f" ({', '.join(needs_restart)})" if needs_restart else ""
         echo(f"The node was restarted{causes}.")
         names += [str(paths.SETTINGS)] if needs_restart else []
+    if not has_program:
+        remove_replaced()
     return list(dict.fromkeys(names))
 
 

@@ -12,6 +12,7 @@ from meshnet.client import Client
 from meshnet.errors import ApiError, ConfigError
 from meshnet.linux.routing.local_networks import LocalNetwork
 from meshnet.node.install import (
+    bundle,
     identity,
     installer,
     keep_open,
@@ -99,6 +100,8 @@ def node(monkeypatch, tmp_path):
     for name, path in list(vars(paths).items()):
         if isinstance(path, Path):
             monkeypatch.setattr(paths, name, tmp_path / path.relative_to("/"))
+    for name in ("BUNDLE_DIR", "_STAGING_DIR", "_BACKUP_DIR"):
+        monkeypatch.setattr(bundle, name, tmp_path / getattr(bundle, name).relative_to("/"))
     for directory in (paths.SETTINGS_DIR, paths.STATE_DIR.parent):
         directory.mkdir(parents=True)
     paths.MACHINE_ID.write_text("first\n")
@@ -125,6 +128,25 @@ def install(*arguments, stdin="", new_identity=False, **variables):
         mock.patch.dict(os.environ, variables, clear=True),
     ):
         return installer.install(arguments, [], mock.Mock(), quiet=True, new_identity=new_identity)
+
+
+@pytest.mark.parametrize("has_leftover", [False, True])
+def test_upgrade_deletes_no_copy_of_the_program_while_the_node_is_down(
+    node, monkeypatch, has_leftover
+):
+    def delete(path):
+        was_running.append(node.is_running)
+        path.rmdir()
+
+    install()
+    for directory in (bundle.BUNDLE_DIR, bundle._STAGING_DIR, *[bundle._BACKUP_DIR] * has_leftover):
+        directory.mkdir(parents=True)
+    was_running = []
+    monkeypatch.setattr(bundle, "shutil", mock.Mock(rmtree=delete))
+    installer.Bundle.return_value = mock.Mock(is_installed=False, activate=bundle.Bundle().activate)
+    install()
+    assert was_running == [True] * (1 + has_leftover)
+    assert list(bundle.BUNDLE_DIR.parent.iterdir()) == [bundle.BUNDLE_DIR]
 
 
 def test_a_refused_host_fails_and_takes_a_corrected_password(node):
