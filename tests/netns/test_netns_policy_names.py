@@ -266,6 +266,51 @@ def test_commands_use_the_name_before_and_after_its_rule_exists(scene):
         wait_until(shows_traffic, TIMEOUT_S, "the named flow")
 
 
+@deep_only
+def test_flows_keep_the_name_that_their_client_has_looked_up(site, scene):
+    def list_rows():
+        rows = scene.host.run_json("flows", "--from", "api")
+        rows = (row for row in rows if row["port"] in (80, PORT))
+        return {(row["outcome"], row["destination"]["name"]) for row in rows}
+
+    def shows_both():
+        return all(echoes(connection) for _ in range(500)) and list_rows() == expected
+
+    scene.allow(NAME)
+    scene.outside.publish(ALIAS, FIRST)
+    connection = site.enter_context(tcp_connection(scene.api, *scene.look_up(), PORT))
+    with pytest.raises(TimeoutError):
+        tcp_connection(scene.api, FIRST, 80, 0.5)
+    expected = {("ok", NAME), ("denied", NAME)}
+    wait_until(shows_both, TIMEOUT_S, "the named flows")
+    scene.host.call_api("GET", "policy/test", source="api", destination=ALIAS, port=PORT)
+    other = attach_labelled(scene.host, site.box(), name="other")
+    with tcp_connection(other, *look_up(other, scene.server, ALIAS), PORT) as second:
+
+        def shows_other():
+            is_echoed = all(echoes(second) for _ in range(500))
+            return is_echoed and scene.host.run_json("flows", "--from", "other", "--to", ALIAS)
+
+        wait_until(shows_other, TIMEOUT_S, "the other client's flow")
+    assert list_rows() == expected
+
+
+def test_verdict_explains_that_a_wildcard_opens_no_private_address(scene):
+    def explain(name):
+        ends = {"source": "api", "destination": name}
+        [flow] = scene.host.call_api("GET", "policy/test", **ends, port=PORT)["flows"]
+        report = scene.host.call_api("GET", "diagnose", **ends | {"destination": f"{name}:{PORT}"})
+        [check] = (each for each in report["checks"] if each["check"] == "policy")
+        return flow["verdict"], *("wildcard" in each["detail"] for each in (flow["source"], check))
+
+    scene.outside.publish("lan.files.example", PRIVATE)
+    scene.allow("*.files.example")
+    assert explain("lan.files.example") == ("refused", True, True)
+    assert explain("other.example") == ("refused", False, False)
+    scene.allow("lan.files.example")
+    assert explain("lan.files.example") == ("allowed", False, False)
+
+
 def test_suggestion_has_only_a_name_that_the_client_itself_has_looked_up(site, scene):
     scene.allow()
     intruder = attach_labelled(scene.host, site.box())

@@ -82,19 +82,32 @@ class NameTracker:
         Any container can resolve a name of its own to any address, and must not get a rule for it
         into another container's policy.
         """
-        mesh, siblings, named = self._node.mesh, dict[str, list[str]](), []
-        table = mesh.channel(ENDPOINTS.name, EndpointTable).value
-        async for entry in iter_cooperatively(table.of(mesh.name)):
-            addresses = list(map(str, (*entry.addresses, *entry.local_addresses)))
-            siblings |= dict.fromkeys(addresses, addresses)
+        refusals, named = list(refusals), []
+        own_names = await self.map_own_names((each.source, each.destination) for each in refusals)
         async for refusal in iter_cooperatively(refusals):
             server = ip_address(refusal.destination)
-            clients = siblings.get(refusal.source, [refusal.source])
-            own = next(filter(None, (self.table.find_name(server.packed, c) for c in clients)), "")
+            own = own_names.get((refusal.source, refusal.destination), "")
             name = own or self.table.find_name(server.packed)
             selector = own if "." in own and list_admitting(own, server) else ""
             named.append(refusal._replace(destination_name=name, destination_selector=selector))
         return named
+
+    async def map_own_names(self, pairs: Iterable[tuple[str, str]]) -> dict[tuple[str, str], str]:
+        """Return the name that each (client, server) pair's client has resolved to the server.
+
+        A container may query from another of its addresses than the one from which it connects.
+        """
+        mesh, siblings, found = self._node.mesh, dict[str, list[str]](), {}
+        table = mesh.channel(ENDPOINTS.name, EndpointTable).value
+        async for entry in iter_cooperatively(table.of(mesh.name)):
+            addresses = list(map(str, (*entry.addresses, *entry.local_addresses)))
+            siblings |= dict.fromkeys(addresses, addresses)
+        async for client, server in iter_cooperatively(pairs):
+            packed = ip_address(server).packed
+            names = (self.table.find_name(packed, each) for each in siblings.get(client, [client]))
+            if name := next(filter(None, names), ""):
+                found[client, server] = name
+        return found
 
     async def map_admitting(self, servers: Collection[str]) -> dict[str, tuple[str, ...]]:
         """Return each ``to`` that would admit one of the ``servers``, by its address."""

@@ -52,13 +52,17 @@ def is_public(address: Address) -> bool:
     return is_unicast and not any(address in each for each in _NON_PUBLIC)
 
 
+def is_private(address: Address) -> bool:
+    """Return True for an address that a wildcard admits only in a forwarded domain."""
+    return any(translate_nat64(address) in each for each in _PRIVATE_NETWORKS)
+
+
 def list_admitting(name: str, address: Address, *, is_forwarded: bool = False) -> list[str]:
     """Return each ``to`` that admits an address of ``name``, unless the overlay has the address.
 
     Anyone may own a name below a wildcard, and point it at the client's LAN (DNS rebinding). That
     does not apply if the name ``is_forwarded`` to the operator's own DNS servers.
     """
-    is_private = any(translate_nat64(address) in each for each in _PRIVATE_NETWORKS)
-    if is_public(address) or (is_private and is_forwarded):
+    if is_public(address) or (is_forwarded and is_private(address)):
         return list_patterns(name)
-    return [name] if is_private else []
+    return [name] if is_private(address) else []

@@ -118,13 +118,19 @@ class Recorder:
             await (await shared.start()).request_names()
         if shared.running is None:
             return
-        servers = {flow.split()[2] for flow in self.record.flows.keys() | rates.keys()}
-        servers.update(each.server for each in failures)
+        flows = map(str.split, self.record.flows.keys() | rates.keys())
+        pairs = {(client, server) for _, client, server, _ in flows}
+        pairs.update((each.client, each.server) for each in failures)
         names = {
             server: NameFact(name, (server,))
-            async for server in iter_cooperatively(servers)
+            async for server in iter_cooperatively({server for _, server in pairs})
             if is_ip_address(server) and (name := self.sampler.find_name(ip_address(server).packed))
         }
+        # Several names may share an address, and another client may have resolved the latest.
+        if named := [(client, server) for client, server in pairs if server in names]:
+            for (client, server), name in (await shared.running.map_own_names(named)).items():
+                if name != names[server].name:
+                    names[f"{server}/{client}"] = NameFact(name, (server,))
         if self._name_count != shared.running.table.named_count:
             self._name_count = shared.running.table.named_count
             self.sampler.meter.flush_cache()  # It may have cached their flows as "outside".

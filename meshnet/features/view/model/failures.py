@@ -201,7 +201,8 @@ class Failures:
             outcome = _classify_vip_failure(failure, server)
         else:
             server = self._find_holder(failure.server, report)
-        if server is None and (name := state.find_outside_name(failure.server, report.peer)):
+        name = state.find_outside_name(failure.server, report.peer, failure.client)
+        if server is None and name:
             failure = failure._replace(server=name)
         to = server["id"] if server else ""
         is_unavailability = outcome != DENIED and (outcome != REFUSED or to in self._services.items)

@@ -150,7 +150,7 @@ class TrafficModel:
                 if flow.client in released or flow.server in released:
                     continue
                 client = state.resolve_address(flow.client, peer)
-                server = state.resolve_address(flow.server, peer)
+                server = state.resolve_address(flow.server, peer, flow.client)
                 override = self._find_override(peer, flow, client, server)
                 if not override.since <= state.time < override.until:
                     key = self._build_flow(flow, client, server)
@@ -169,7 +169,7 @@ class TrafficModel:
             recent = {key: series for key, series in replica.flows.items() if series.last >= first}
             for flow, series in self._filter_flows(peer, recent):
                 client = state.get_holders(flow.client, peer)[-1]
-                server = state.get_holders(flow.server, peer)[-1]
+                server = state.get_holders(flow.server, peer, flow.client)[-1]
                 since = max(client.since, server.since) - replica.clock_offset_s
                 total, step = series.sum_steps(max(first, compute_step(max(since, 0)) + 1), last)
                 at = step * STEP_S + replica.clock_offset_s
@@ -215,7 +215,8 @@ class TrafficModel:
         groups = defaultdict(list)
         get_holders = self._state.get_holders
         for flow, series in self._filter_flows(peer, self._replicas[peer].flows):
-            holders = product(get_holders(flow.client, peer), get_holders(flow.server, peer))
+            servers = get_holders(flow.server, peer, flow.client)
+            holders = product(get_holders(flow.client, peer), servers)
             for client, server in holders:
                 if matches(client.endpoint) or matches(self._find_server(flow, server.endpoint)):
                     since, until = max(client.since, server.since), min(client.until, server.until)
