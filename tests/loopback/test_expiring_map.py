@@ -15,7 +15,7 @@ import meshnet.sync
 from meshnet import TEXT, FileState, Mesh, MeshConfig
 from meshnet.aio import clock, expiry
 from meshnet.errors import ConfigError
-from meshnet.testing import isolate
+from meshnet.testing import MemoryState, isolate
 from support.polling import until
 
 # Longer than any test. `pass_time` stands in for the wait.
@@ -153,7 +153,8 @@ def test_the_later_of_two_concurrent_touches_counts(pass_time, skew_s):
 
 def test_touch_reports_a_removal_that_arrives_during_its_update():
     async def test():
-        async with replica() as (_, sessions):
+        # Only an update that awaits a disk is certain to let another task run.
+        async with replica(state=MemoryState()) as (_, sessions):
             await sessions.put("user", "")
             is_present, _ = await asyncio.gather(sessions.touch("user"), sessions.remove("user"))
             assert not is_present
