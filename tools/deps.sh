@@ -2,7 +2,7 @@
 # Installs the Debian packages that a purpose lacks: tools/deps.sh demo|test|system|deep
 #   demo    the tools that `make demo` needs
 #   test    also the small tools that tests use; tools/engines.sh unpacks the large ones
-#   system  also a browser, and the Python of the distribution
+#   system  also a browser, the distribution's Python and the C library's development files
 #   deep    also QEMU, mmdebstrap for Debian's root file systems, and cpio for tools/vm.sh
 # It removes nothing and starts no daemon. Without root or a working apt-get, it names the packages to install.
 
@@ -11,8 +11,9 @@
 
 demo_tools='iproute2 iputils-ping iperf3'
 test_tools='bind9-dnsutils binutils curl dnsmasq-base dnsperf ethtool iputils-arping kmod musl-tools netbase nftables openssh-client passt procps slirp4netns tcpdump unzip zstd'
-# Without a font, text has no size in the browser. ufw, firewalld and Compose 1 run on Debian's Python.
-system_tools='chromium-headless-shell fonts-dejavu-core python3'
+# Without a font, text has no size in the browser. ufw, firewalld and Compose 1 run on Debian's Python, and
+# Compose also needs its distutils. The installer's tests link shared libraries.
+system_tools='chromium-headless-shell fonts-dejavu-core libc6-dev python3-setuptools'
 deep_tools='cpio mmdebstrap qemu-system-arm qemu-system-x86'
 
 # Check for the program, not the package, so that other installation methods count too.
@@ -32,7 +33,8 @@ is_there() {
     nftables) command -v nft ;;
     openssh-client) command -v ssh ;;
     passt) command -v pasta ;;
-    python3) [ -x /usr/bin/python3 ] ;;
+    libc6-dev) [ -e "$(cc -print-file-name=crti.o)" ] ;;
+    python3-setuptools) /usr/bin/python3 -c 'import distutils.spawn' ;;
     qemu-system-x86) command -v qemu-system-x86_64 ;;
     qemu-system-arm) command -v qemu-system-aarch64 ;;
     procps) command -v sysctl ;;
