@@ -549,15 +549,14 @@ async def fail_tap_write(reason: DropReason) -> None:
 
 
 async def fail_underlay_send(reason: DropReason) -> None:
-    # The second peer has no IPv6 socket, and the third advertises an IPv6 address.
+    # Neither peer has an IPv6 socket, but both advertise an IPv6 address. Either may send first.
     hub_config = MeshConfig(listen=LOCAL, psk=PSK)
     async with Mesh(hub_config) as hub:
-        peers = [hub.address]
-        plain = MeshConfig(listen="0.0.0.0:0", psk=PSK, peers=peers, discovery=False)
+        plain = MeshConfig(listen="0.0.0.0:0", psk=PSK, peers=[hub.address], discovery=False)
         six = evolve(plain, advertise=["[::1]:9"])
-        async with Mesh(plain) as mesh, Mesh(six) as other:
+        async with Mesh(six) as mesh, Mesh(six) as other:
             await asyncio.gather(mesh.wait_connected(2), other.wait_connected(2))
-            await until(lambda: count_drops(mesh, reason) > 0)
+            await until(lambda: count_drops(mesh, reason) + count_drops(other, reason) > 0)
 
 
 async def overflow_receive_buffer(reason: DropReason) -> None:
