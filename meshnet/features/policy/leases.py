@@ -81,7 +81,17 @@ class LeaseTable:
         return current < required and self._is_matched(lease)
 
     def put(self, lease: Lease, expires_at: float) -> None:
-        """Store a lease as its client's latest. At a limit, evict another."""
+        """Store a lease as its client's latest, and its name as that of its address."""
+        self._store(lease, expires_at)
+        self.named_count += ("", lease.address) not in self._names
+        for key in (lease.client, lease.address), ("", lease.address):
+            self._names.pop(key, None)
+            self._names[key] = lease.name
+            if len(self._names) > MAX_LEASES:
+                del self._names[next(iter(self._names))]
+
+    def _store(self, lease: Lease, expires_at: float) -> None:
+        """Add a lease to the account that matches the rules. At a limit, evict another."""
         is_matched = self._is_matched(lease)
         self._unlist(lease)
         own = self._accounts.pop((lease.client, is_matched), {})
@@ -93,12 +103,6 @@ class LeaseTable:
             self._remove(next(iter(own)))
         elif len(self) > MAX_LEASES:
             self._remove(self._choose_victim())
-        self.named_count += ("", lease.address) not in self._names
-        for key in (lease.client, lease.address), ("", lease.address):
-            self._names.pop(key, None)
-            self._names[key] = lease.name
-            if len(self._names) > MAX_LEASES:
-                del self._names[next(iter(self._names))]
 
     def expire(self, now: float) -> list[Lease]:
         """Withdraw the expired leases from the rules, and return them. They stay until `purge`."""
@@ -116,7 +120,7 @@ class LeaseTable:
         """Yield the changes for the enforcer. The table may change between two of them."""
         for lease in list(self._changed):
             if lease in self._accounts.get((lease.client, False), ()) and self._is_matched(lease):
-                self.put(lease, self._expiries[lease])  # Its rule has arrived after the look-up.
+                self._store(lease, self._expiries[lease])  # Its rule has arrived after the look-up.
             self._changed.discard(lease)
             key = f"{lease.client} {lease.name} {lease.address.hex()} {lease.is_forwarded:d}"
             admitting = lease.list_admitting() if lease in self._expiries else ()
