@@ -8,7 +8,7 @@ passes once in 2**64 rather than 2**32. Corruption of the last group looks like 
 from __future__ import annotations
 
 import struct
-from _blake2 import blake2b  # See `meshnet.ids`.
+from _blake2 import blake2b  # hashlib would load OpenSSL into the helper processes.
 from collections.abc import Sequence
 
 from meshnet.errors import LocalProtocolError

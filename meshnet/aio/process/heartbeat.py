@@ -18,7 +18,7 @@ def send_heartbeat() -> None:
 
 async def send_heartbeats() -> NoReturn:
     """Send heartbeats for as long as the event loop runs."""
-    import asyncio  # The Kubernetes helper saves its memory.
+    import asyncio  # The Kubernetes helper imports this module, but must not load asyncio.
 
     while True:
         send_heartbeat()
