@@ -35,7 +35,7 @@ async def main() -> None:
                     break
         print("web outlived its creator:", here.find("web").vips[0])
 
-        await here.drain("web-1")
+        await here.drain("web-1", force=True)  # It is the only backend.
         [backend] = here.list_backends("web")
         assert backend.state == "draining"
         print(backend.id, "is", backend.state)

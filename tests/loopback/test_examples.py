@@ -23,7 +23,7 @@ EXPECTATIONS = {
         "await there.apply(POLICY)",
         "await there.apply(POLICY, dry_run=True)",
     ),
-    "shared_services.py": ("web-1 is draining", 'await here.drain("web-1")', "pass"),
+    "shared_services.py": ("web-1 is draining", 'await here.drain("web-1", force=True)', "pass"),
     "shared_addresses.py": ("new web has 10.32.0.", 'await here.release("web")', "pass"),
     "two_peers.py": ("both encrypted with", "right.send(answer)", "right.send(answer + b'!')"),
     "three_peers.py": (

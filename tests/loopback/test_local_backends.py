@@ -225,14 +225,14 @@ def test_drain_waits_for_the_other_hosts_balancer(monkeypatch):
                 await applied.wait()
 
             stack.enter_context(two.backends.flushes.subscribe(flush))
-            drain = asyncio.create_task(one.drain("a"))
+            drain = asyncio.create_task(one.drain("a", force=True))
             await until(lambda: seen)
             assert seen[0] == {"a": "draining"}
             assert not drain.done()
             with monkeypatch.context() as patch:
                 patch.setattr(barrier, "TIMEOUT_S", 0.1)
                 with pytest.raises(DeliveryError, match="two"):
-                    await one.drain("a")
+                    await one.drain("a", force=True)
             applied.set()
             assert await drain == [WEB]
 
@@ -244,7 +244,7 @@ def test_drain_waits_for_the_other_hosts_balancer(monkeypatch):
                     each.backends.flushes.subscribe(fail),
                     pytest.raises(DeliveryError, match=rf"{nickname} \(no nft\)"),
                 ):
-                    await one.drain("a")
+                    await one.drain("a", force=True)
             with pytest.raises(ValueError, match="one"):
                 await two.drain("a")
             with pytest.raises(DeliveryError):

@@ -44,7 +44,7 @@ async def run_scenario(tmp_path):
                 await mesh.wait_connected(timeout_s=TIMEOUT_S)
                 while str(address) not in str(await asyncio.to_thread(resolve)):
                     await asyncio.sleep(0.05)
-                assert await services.drain("replica")
+                assert await services.drain("replica", force=True)
                 await services.drain("replica", undo=True)
                 report = await asyncio.to_thread(client.call, "GET", "/v1/report")
                 assert "feature-failed" not in {each["id"] for each in report["troubles"]}
