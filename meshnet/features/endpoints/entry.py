@@ -73,6 +73,8 @@ def parse_entry(packed: bytes) -> Entry:
     header = _read_header(cursor)
     names, labels, image, since = _read_details(cursor)
     fields = *header, names, labels, image, since
+    if not cursor.remaining:
+        return Entry(*fields)
     try:
         extended = *fields, text(), text(), text(), text(), _read_addresses(cursor)
     except MalformedError:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator
-from ipaddress import ip_address, ip_network
+from functools import cache, cached_property
+from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
+from itertools import chain
 from typing import NamedTuple
 
 from meshnet.containers.labels import POD_NAME
@@ -42,15 +44,9 @@ class End(NamedTuple):
 
     def _has_term(self, text: str) -> bool:
         """Return True for one of its names, all of a list of ``KEY=VALUE``, or a CIDR block."""
-        with contextlib.suppress(ValueError):
-            network = ip_network(text, strict=False)
-            return any(ip_address(each) in network for each in self.addresses)
-        text = text.lower()
-        terms = {term.strip() for term in text.split(",")}
-        with contextlib.suppress(ValueError):
-            parsed = {f"{k.removeprefix(LABEL_PREFIX)}={v}" for k, v in parse_selector(text)}
-            terms = parsed | (terms & {ALL_CONTAINERS})
-        return text in self.terms or terms <= self.terms
+        if isinstance(parsed := _parse_terms(text), set):
+            return text.lower() in self.terms or parsed <= self.terms
+        return any(ip_address(each) in parsed for each in self.addresses)
 
     def report(self) -> Item:
         return {name: getattr(self, name) for name in self._fields if name != "terms"}
@@ -106,47 +102,73 @@ class FlowTable:
     """The rows of one graph, failures first."""
 
     def __init__(self, graph: Graph, history: FlowHistory) -> None:
-        domain = graph.state.network.dns_domain
-        aliases = {
-            compute_id(each.peer, each.id): (*each.names, to_attachment_id(each.id))
-            for each in filter_facts(EndpointFact, graph.state.inventory.values())
-        }
-        self._ends = {
-            id_: _describe_endpoint(
-                endpoint, graph.hosts[endpoint["host"]]["name"], domain, *aliases.get(id_, ())
-            )
-            for id_, endpoint in (graph.state.unlisted | graph.endpoints).items()
-        }
-        self._ends |= {id_: _describe_service(each, domain) for id_, each in graph.services.items()}
+        self._graph = graph
+        self._endpoints = graph.state.unlisted | graph.endpoints
+        # Most endpoints of a large mesh are in no row.
+        self._describe = cache(self._build_end)
         failures = sorted(self._list_failures(graph), key=lambda row: -row.attempts)
         self.rows = failures + sorted(self._list_flows(graph, history), key=lambda row: -row.rate)
 
     def is_known(self, text: str) -> bool:
         """Return True if a filter's text selects anything in the mesh, or any row's target."""
-        ends = (*self._ends.values(), *(row.destination for row in self.rows))
-        return any(end.matches(text) for end in ends)
+        targets = (row.destination for row in self.rows)
+        ends = map(self._describe, chain(self._graph.services, self._endpoints))
+        return any(end.matches(text) for end in chain(targets, ends))
+
+    def _find_end(self, id_: str) -> End | None:
+        is_listed = id_ in self._endpoints or id_ in self._graph.services
+        return self._describe(id_) if is_listed else None
+
+    def _build_end(self, id_: str) -> End:
+        domain = self._graph.state.network.dns_domain
+        if id_ in self._graph.services:
+            return _describe_service(self._graph.services[id_], domain)
+        endpoint = self._endpoints[id_]
+        host = self._graph.hosts[endpoint["host"]]["name"]
+        return _describe_endpoint(endpoint, host, domain, *self._aliases.get(id_, ()))
+
+    @cached_property
+    def _aliases(self) -> dict[str, tuple[str, ...]]:
+        """All names of each container, and its target of `meshnet attach`."""
+        return {
+            compute_id(each.peer, each.id): (*each.names, to_attachment_id(each.id))
+            for each in filter_facts(EndpointFact, self._graph.state.inventory.values())
+        }
 
     def _list_flows(self, graph: Graph, history: FlowHistory) -> Iterator[Row]:
         for flow in graph.flows:
             mean, last = history.activities[flow]
-            ends = self._ends[flow.client], self._ends[flow.server], self._ends.get(flow.service)
+            client, server = self._describe(flow.client), self._describe(flow.server)
+            ends = client, server, self._find_end(flow.service)
             port = flow.service_port or flow.port
             yield Row(OK, *ends, flow.protocol, port, round(last), rate=max(1, round_rate(mean)))
 
     def _list_failures(self, graph: Graph) -> Iterator[Row]:
         for each in graph.failures.values():
             target = each["target"]
-            server = self._ends.get(each["to"]) or End("", addresses=_keep_addresses([target]))
+            server = self._find_end(each["to"]) or End("", addresses=_keep_addresses([target]))
             if not server.name or each["proto"] == "dns":
                 server = server._replace(
                     name=target, host="", terms=server.terms | {target.lower()}
                 )
             via = None
             if "backend" in each:
-                server, via = self._ends[each["backend"]], server
+                server, via = self._describe(each["backend"]), server
             fields = each["proto"], each["port"], each["last"], each["detail"]
-            client = self._ends[each["from"]]
+            client = self._describe(each["from"])
             yield Row(each["outcome"], client, server, via, *fields, attempts=each["count"])
+
+
+@cache
+def _parse_terms(text: str) -> set[str] | IPv4Network | IPv6Network:
+    """Return the CIDR block of a filter's text, or else the terms that an end must all have."""
+    with contextlib.suppress(ValueError):
+        return ip_network(text, strict=False)
+    terms = {term.strip() for term in text.lower().split(",")}
+    with contextlib.suppress(ValueError):
+        parsed = {f"{k.removeprefix(LABEL_PREFIX)}={v}" for k, v in parse_selector(text.lower())}
+        return parsed | (terms & {ALL_CONTAINERS})
+    return terms
 
 
 def _describe_endpoint(endpoint: Item, host: str, domain: str, *aliases: str) -> End:
