@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import heapq
+import re
 from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping
 from contextlib import suppress
@@ -24,6 +25,8 @@ from meshnet.ids import Address, PeerName
 
 # Enough to recognise a group, on one line.
 _MAX_EXAMPLES = 5
+# No address matches: IPv4 starts with a digit, and IPv6 has a colon.
+_PLAIN_NAME = re.compile(r"(?P<label>[a-z][\w-]*)(\.[\w.-]*)?", re.ASCII | re.IGNORECASE)
 # Index keys that no selector can name.
 _ID, _BACKEND_OF, _SCOPE = "id", "backend-of", "scope"
 
@@ -56,6 +59,15 @@ class End(NamedTuple):
 def summarise_names(names: Collection[str]) -> MatchReport:
     """Return the number of ``names``, and the first few in alphabetical order."""
     return {"count": len(names), "examples": heapq.nsmallest(_MAX_EXAMPLES, names)}
+
+
+def list_search_texts(*ends: str) -> list[str]:
+    """Return texts of which the record of each workload that ``ends`` resolve to contains one.
+
+    Only a plain name narrows the search, to its first label. A host's record may lack the nickname.
+    """
+    names = (_PLAIN_NAME.fullmatch(end.strip()) for end in ends)
+    return ["host", *(name["label"] if name else "" for name in names)]
 
 
 class Directory:
