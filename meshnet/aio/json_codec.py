@@ -4,20 +4,16 @@ from __future__ import annotations
 
 import json
 
+from msgspec.structs import asdict
+
 from meshnet.errors import DeliveryError
-from meshnet.schema import parse_known_fields
-from meshnet.values import Value
+from meshnet.values import Value, parse_value
 from meshnet.wire.cursor import sanitise_json
 
 
 def pack_message(message: Value, **more: str) -> bytes:
     """Encode a message, with ``more`` fields."""
-    return json.dumps(list_fields(message) | more, default=list_fields).encode()
-
-
-def list_fields(message: Value) -> dict[str, object]:
-    """Return the fields of a message by name."""
-    return {name: getattr(message, name) for name in message.__match_args__}
+    return json.dumps(asdict(message) | more, default=asdict).encode()
 
 
 def load_message(payload: bytes) -> object:
@@ -37,6 +33,6 @@ def read_message[ValueT: Value](
     caller reads one by one, so as not to delay frames.
     """
     try:
-        return parse_known_fields(kind, sanitise_json(fields) if sanitises else fields)
+        return parse_value(kind, sanitise_json(fields) if sanitises else fields)
     except (ValueError, RecursionError) as error:
         raise DeliveryError(f"malformed message: {error}") from None

@@ -1,21 +1,15 @@
-"""Reads the JSON body and the query string of a request as a `Value`; see `meshnet.schema`."""
+"""Reads the JSON body and the query string of a request as a `Value`."""
 
 from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import Any, NoReturn, get_args, get_origin
+from typing import Any, NoReturn
 
-from meshnet.schema import (
-    ValidationError,
-    build_unknown_error,
-    format_name,
-    get_annotations,
-    parse_value,
-    strip_optional,
-)
-from meshnet.values import Value
+from msgspec import ValidationError, inspect
+
+from meshnet.values import Value, build_unknown_error, describe_type, format_name, parse_value
 
 _BOOLEANS = {"1": True, "true": True, "0": False, "false": False}
 
@@ -27,11 +21,15 @@ def read_parameters[ValueT: Value](
 
     Unknown query parameters are ignored, because other layers read the same query.
     """
-    fields = get_annotations(kind)
+    fields = _describe_fields(kind)
     query = {name: _convert_query(fields[name], values[name]) for name in fields if name in values}
+    data = _merge_body(query, body, needs_body=bool(fields) and not query)
+    return parse_value(kind, data, allows_unknown=False)
+
+
+def _merge_body(query: dict[str, Any], body: bytes, *, needs_body: bool) -> object:
     if not body.strip():
-        return parse_value(kind, query)
-    needs_body = bool(fields) and not query
+        return query
     try:
         data = json.loads(body, parse_constant=_reject_constant, object_pairs_hook=_build_object)
     except (ValueError, RecursionError) as error:
@@ -39,13 +37,13 @@ def read_parameters[ValueT: Value](
             raise ValidationError(f"the body is not valid JSON: {error}") from None
         data = None
     if data is None and not needs_body:
-        return parse_value(kind, query)
+        return query
     if isinstance(data, dict):
         for name in query.keys() & data.keys():
             if query[name] != data[name]:
                 raise ValidationError(f"{name} differs between the query and the body; send one")
         data |= query
-    return parse_value(kind, data)
+    return data
 
 
 def _has_other_parameters(body: bytes, query: Mapping[str, object]) -> bool:
@@ -57,13 +55,13 @@ def _has_other_parameters(body: bytes, query: Mapping[str, object]) -> bool:
 
 def check_query(kind: type[Value], values: Mapping[str, list[str]], blank: Sequence[str]) -> None:
     """Raise ValidationError for a query parameter that `read_parameters` would not apply."""
-    fields = get_annotations(kind)
+    fields = _describe_fields(kind)
     for name in (*values, *blank):
         if name not in fields:
             if name == "host" and name in blank:  # It selects this node.
                 continue
             raise build_unknown_error(name, fields)
-        is_list = get_origin(strip_optional(fields[name])) in (list, tuple)
+        is_list = isinstance(fields[name], inspect.CollectionType)
         if is_list and name in blank:  # An omitted list may stand for all items.
             raise ValidationError(f"{name} is empty; give it a value, or omit it")
         if not is_list and len(set(values.get(name, ()))) > 1:
@@ -82,16 +80,29 @@ def _reject_constant(word: str) -> NoReturn:
     raise ValueError(f"{word} is not a number")
 
 
-def _convert_query(annotation: Any, texts: list[str]) -> Any:
-    """Convert query strings to the annotated type's JSON form; invalid ones stay strings."""
-    annotation = strip_optional(annotation)
-    if get_origin(annotation) in (list, tuple):
-        inner = get_args(annotation)[0]
-        return [_convert_query(inner, [text]) for text in texts]
+def _describe_fields(kind: type[Value]) -> dict[str, inspect.Type]:
+    """Return the type of each field by its name, and ``T`` for ``T | None``."""
+    described = describe_type(kind)
+    assert isinstance(described, inspect.StructType), "a Value is a struct"
+    return {field.encode_name: _strip_optional(field.type) for field in described.fields}
+
+
+def _strip_optional(kind: inspect.Type) -> inspect.Type:
+    options = kind.types if isinstance(kind, inspect.UnionType) else (kind,)
+    return next(each for each in options if not isinstance(each, inspect.NoneType))
+
+
+def _convert_query(kind: inspect.Type, texts: list[str]) -> Any:
+    """Convert query strings to the JSON form of their type; invalid ones stay strings."""
     text = texts[-1]
-    if annotation is bool:
-        return _BOOLEANS.get(text.lower(), text)
-    if annotation in (int, float):
-        with suppress(ValueError):
-            return annotation(text)
+    with suppress(ValueError):
+        match kind:
+            case inspect.CollectionType():
+                return [_convert_query(_strip_optional(kind.item_type), [each]) for each in texts]
+            case inspect.BoolType():
+                return _BOOLEANS.get(text.lower(), text)
+            case inspect.IntType():
+                return int(text)
+            case inspect.FloatType():
+                return float(text)
     return text

@@ -13,6 +13,8 @@ from __future__ import annotations
 import json
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 
+from msgspec import ValidationError
+
 from meshnet.values import Value
 
 # Status codes, duplicated because http.HTTPStatus is slow to import.
@@ -91,7 +93,6 @@ class Request(Value):
         query parameters. Raises Refused, naming the invalid field and the expected type.
         """
         from meshnet.http.bodies import check_query, read_parameters
-        from meshnet.schema import ValidationError
 
         try:
             if self.method not in ("GET", "HEAD"):

@@ -7,7 +7,7 @@ import re
 import subprocess
 import sys
 import sysconfig
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
 
 from meshnet.errors import ConfigError
@@ -57,11 +57,11 @@ def list_extension_modules() -> Iterator[Path]:
                 yield path
 
 
-def list_libraries(extensions: Iterable[Path]) -> list[Path]:
+def list_libraries(extensions: Collection[Path]) -> list[Path]:
     """Return the loader, and the libraries of Python and ``extensions``. Raises ConfigError."""
     names = run_python(sys.executable, "-S", "-c", _LIST_SHARED_OBJECTS, *extensions)
     paths = [Path(name) for name in names if name.startswith("/")]
-    return [path for path in paths if path.parent.name != "lib-dynload"]
+    return [path for path in paths if path.parent.name != "lib-dynload" and path not in extensions]
 
 
 def run_python(python: str | Path, *arguments: str | Path) -> list[str]:

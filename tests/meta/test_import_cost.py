@@ -24,11 +24,13 @@ def loaded_by(module: str) -> set[str]:
         check=True,
     )
     names: list[str] = json.loads(done.stdout)
-    return {name for name in names if name not in STANDARD_AND_OURS and not name.startswith("_")}
+    # msgspec imports typing_extensions only where that is installed, as it is for the linters.
+    ignored = STANDARD_AND_OURS | {"typing_extensions"}
+    return {name for name in names if name not in ignored and not name.startswith("_")}
 
 
 def test_node_imports_only_its_declared_dependencies() -> None:
-    allowed = {"attr", "attrs", "nacl", "uvloop", "cython_runtime"}
+    allowed = {"attr", "attrs", "msgspec", "nacl", "uvloop", "cython_runtime"}
     assert loaded_by("meshnet.node.__main__") <= allowed
 
 
@@ -56,17 +58,15 @@ print(*sys.modules)
     assert [name for name in loaded if "roster" in name or ".members." in name] == []
 
 
-@pytest.mark.parametrize(
-    "module",
-    [
-        "meshnet",
-        "meshnet.client",
-        "meshnet.features.cni.handlers",
-        "meshnet.features.netavark.plugin",
-    ],
-)
-def test_package_client_and_plugins_import_only_the_standard_library(module: str) -> None:
+@pytest.mark.parametrize("module", ["meshnet", "meshnet.client"])
+def test_package_and_client_import_only_the_standard_library(module: str) -> None:
     assert loaded_by(module) == set()
+
+
+@pytest.mark.parametrize("module", ["cni.handlers", "netavark.plugin"])
+def test_plugins_import_no_library_but_msgspec(module: str) -> None:
+    """The CNI plugin's copy on a Kubernetes host has no other."""
+    assert loaded_by(f"meshnet.features.{module}") == {"msgspec"}
 
 
 def test_plugin_imports_neither_ssl_nor_email() -> None:

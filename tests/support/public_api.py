@@ -354,9 +354,12 @@ def describe(path):
     owner, name = find_owner(path), path.rpartition(".")[2]
     if owner is None:
         return None
-    if name == "__init__" and hasattr(owner, "_defaults"):  # A `Value` takes *args and **kwargs.
-        kind = inspect.Parameter.POSITIONAL_OR_KEYWORD.name
-        return "function", [[each, kind, each in owner._defaults] for each in owner.__match_args__]
+    # A `Value` has no usable signature: msgspec would evaluate names that only type checkers see.
+    defaults = getattr(owner, "__struct_defaults__", getattr(owner, "_defaults", None))  # Or 0.5's.
+    if name == "__init__" and defaults is not None:
+        kind, fields = inspect.Parameter.POSITIONAL_OR_KEYWORD.name, owner.__match_args__
+        required = fields[: len(fields) - len(defaults)]
+        return "function", [[each, kind, each not in required] for each in fields]
     value = owner if name == "__init__" else getattr(owner, name, None)
     if name != "__init__" and not (inspect.isfunction(value) or inspect.ismethod(value)):
         return "attribute", []

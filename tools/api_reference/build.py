@@ -19,6 +19,7 @@ from pdoc import doc, doc_ast, render, render_helpers
 import meshnet
 from meshnet import ports
 from meshnet.settings.setting import Setting
+from meshnet.values import Value
 from support.public_api import PublicApi, list_members, load_exports
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -113,6 +114,13 @@ def has_informative_constructor(cls: doc.Class) -> bool:
     return any(each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD) for each in parameters)
 
 
+def list_defaults(cls: type[Value]) -> dict[str, object]:
+    """Return a record's default values by field. Only its last fields can have one."""
+    pairs = zip(reversed(cls.__struct_fields__), reversed(cls.__struct_defaults__), strict=False)
+    # msgspec replaces an empty collection with a factory.
+    return {name: each.factory() if hasattr(each, "factory") else each for name, each in pairs}
+
+
 def select_members(cls: doc.Class, api: PublicApi, public: dict[Location, Location]) -> None:
     """Keep the shown members of a class. Those of a private base class appear as its own."""
     cls.docstring = inspect.cleandoc(vars(cls.obj).get("__doc__") or "")
@@ -134,6 +142,7 @@ def select_members(cls: doc.Class, api: PublicApi, public: dict[Location, Locati
         location = cls.modulename, qualname
         cls.members[name] = doc.Variable(*location, taken_from=location, docstring="")
     cls.own_members, cls.inherited_members = [], {}
+    defaults = list_defaults(cls.obj) if issubclass(cls.obj, Value) else {}
     for name, member in cls.members.items():
         base = member.taken_from[0], member.taken_from[1].rpartition(".")[0]
         is_inherited = base in public and public[base] != public[cls.taken_from]
@@ -142,8 +151,8 @@ def select_members(cls: doc.Class, api: PublicApi, public: dict[Location, Locati
             cls.inherited_members.setdefault(public[base], []).append(member)
             continue
         cls.own_members.append(member)
-        if name in getattr(cls.obj, "_defaults", ()):
-            member.default_value = cls.obj._defaults[name]
+        if name in defaults:
+            member.default_value = defaults[name]
         if member.docstring.startswith("Alias for field number"):
             member.docstring = ""
         if name != "__init__":

@@ -4,8 +4,8 @@
     lib/                  glibc's loader, the shared libraries and all modules
     lib:/start            a script whose `#!` line runs the loader; see `build_shebang`
 
-The copy holds all of meshnet and of the standard library, except for a few large modules, so a
-late import cannot fail. The modules that the plugin usually imports are compiled, for speed.
+The copy holds all of meshnet, msgspec and the standard library, except for a few large modules, so
+a late import cannot fail. The modules that the plugin usually imports are compiled, for speed.
 """
 
 from __future__ import annotations
@@ -21,6 +21,8 @@ from importlib.machinery import SourceFileLoader
 from importlib.util import MAGIC_NUMBER
 from pathlib import Path
 
+import msgspec
+
 from meshnet._platform.files import sync_directory
 from meshnet.errors import ConfigError
 from meshnet.linux.interpreter import (
@@ -32,12 +34,13 @@ from meshnet.linux.interpreter import (
 )
 
 _PACKAGE_DIR = Path(__file__).parents[2]
+_MSGSPEC_DIR = Path(msgspec.__file__).parent
 # Large extension modules that the plugin never imports.
 _OMITTED = ("_codecs_", "_ssl.", "_hashlib.", "_zstd.")
 _LIST_MODULE_FILES = """
 import importlib, sys
-sys.path.insert(0, sys.argv[1])
-for name in sys.argv[2:]:
+sys.path[:0] = sys.argv[1:3]
+for name in sys.argv[3:]:
     importlib.import_module(name)
 print(*(getattr(module, "__file__", "") for module in sys.modules.values()), sep="\\n")
 """
@@ -50,8 +53,9 @@ _WRITER_THREADS = 16
 
 
 def compute_copy_id() -> str:
-    """Return a name that changes with meshnet's code, Python or glibc. Raises OSError."""
-    digest = hashlib.blake2b(f"{sys.version} {_read_libc_version()}".encode(), digest_size=5)
+    """Return a name that changes with meshnet's code, msgspec, Python or glibc. Raises OSError."""
+    versions = f"{msgspec.__version__} {sys.version} {_read_libc_version()}"
+    digest = hashlib.blake2b(versions.encode(), digest_size=5)
     for name, path in sorted(list_files(_PACKAGE_DIR, ".py")):
         digest.update(name.encode() + b"\0" + path.read_bytes())
     return digest.hexdigest()
@@ -74,7 +78,9 @@ def write_copy(directory: Path, final: Path, preloaded: Sequence[str]) -> None:
     The modules ``preloaded`` and their imports are compiled. Raises OSError or ConfigError.
     """
     extensions = [path for path in list_extension_modules() if not path.name.startswith(_OMITTED)]
-    objects = {path.name: path for path in (*extensions, *list_libraries(extensions))}
+    msgspec_objects = dict(list_files(_MSGSPEC_DIR, ".so"))
+    libraries = list_libraries([*extensions, *msgspec_objects.values()])
+    objects = {path.name: path for path in (*extensions, *libraries)} | msgspec_objects
     loader = next(filter(_LOADER_NAME.fullmatch, objects), None)
     if loader is None:
         raise ConfigError(f"cannot copy {sys.executable}: use a Python that is linked to glibc")
@@ -84,8 +90,10 @@ def write_copy(directory: Path, final: Path, preloaded: Sequence[str]) -> None:
         str(_START): os.fsencode(f"#!{final / 'lib' / loader} --library-path\n"),
         **{f"lib/{name}": path for name, path in objects.items()},
     }
-    compiled = run_python(sys.executable, "-c", _LIST_MODULE_FILES, _PACKAGE_DIR.parent, *preloaded)
-    for name, path in (*list_standard_library(), *list_files(_PACKAGE_DIR, ".py")):
+    roots = _PACKAGE_DIR.parent, _MSGSPEC_DIR.parent
+    compiled = run_python(sys.executable, "-c", _LIST_MODULE_FILES, *roots, *preloaded)
+    packages = (*list_files(_PACKAGE_DIR, ".py"), *list_files(_MSGSPEC_DIR, ".py"))
+    for name, path in (*list_standard_library(), *packages):
         if str(path) in compiled:
             code = SourceFileLoader(name, str(path)).get_code(name)
             files[f"lib/{name}c"] = _PYC_HEADER + marshal.dumps(code)

@@ -11,6 +11,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from functools import partial
 from typing import Any, NoReturn
 
+from msgspec import ValidationError
+
 from meshnet.errors import ListenError, MeshError, StateError, reason_of
 from meshnet.feature import Node, Parts
 from meshnet.features.attach import provide_attach_hooks, provide_ports, provide_runtime_watcher
@@ -36,7 +38,6 @@ from meshnet.features.ipam import Addresses, AddressInUse
 from meshnet.http.messages import Request
 from meshnet.http.server import HttpServer
 from meshnet.http.unix import bind_unix
-from meshnet.schema import ValidationError
 
 Method = Callable[[Mapping[str, Any]], Awaitable[object]]
 

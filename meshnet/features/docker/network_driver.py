@@ -13,6 +13,8 @@ from ipaddress import IPv4Network, ip_interface
 from pathlib import PurePath
 from typing import Any, NamedTuple, NoReturn
 
+from msgspec import ValidationError
+
 from meshnet.containers.address_spec import MULTICAST_OPTION
 from meshnet.containers.docker_client import API_ERRORS
 from meshnet.containers.veth import INTERFACE, announce_addresses, get_link, remove_port
@@ -48,7 +50,6 @@ from meshnet.linux import links
 from meshnet.linux.attachments import PORT_PREFIX
 from meshnet.linux.routing.container_routes import IPV4_MULTICAST, subtract_networks
 from meshnet.linux.routing.underlay_bypass import has_strict_rp_filter
-from meshnet.schema import ValidationError
 from meshnet.troubles import Trouble
 
 _INNER_PREFIX = "vethi"

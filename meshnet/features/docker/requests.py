@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from meshnet.schema import ValidationError
+from msgspec import ValidationError
 
 _Shape = type | list["_Shape"] | dict[str, "_Shape"]
 """A JSON type, a list of one shape, or an object. A field with ``?`` may be absent or null."""

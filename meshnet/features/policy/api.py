@@ -6,7 +6,8 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Any
 
-from meshnet.aio.json_codec import list_fields
+from msgspec.structs import asdict
+
 from meshnet.errors import MembershipError, PolicyError, StateError
 from meshnet.feature import Node
 from meshnet.features.policy.native.policies import DEFAULT_TIMEOUT_S, Policies
@@ -140,6 +141,6 @@ async def suggest_rules(policies: Policies, request: Request) -> _Report:
 
 
 def _read_filters(request: Request) -> dict[str, Any]:
-    filters = list_fields(request.read(_Filters))
+    filters = asdict(request.read(_Filters))
     filters["host"] = filters.pop("recorded_by")
     return filters

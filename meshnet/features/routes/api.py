@@ -6,8 +6,9 @@ import asyncio
 from collections.abc import Iterator
 from typing import Any
 
+from msgspec.structs import asdict
+
 from meshnet.aio import clock
-from meshnet.aio.json_codec import list_fields
 from meshnet.feature import Node
 from meshnet.features.endpoints import get_selectable_nicknames
 from meshnet.features.routes import open_router, provide_router
@@ -99,7 +100,7 @@ async def export_routes(node: Node, _request: Request) -> object:
     omissions = [f"the route to {prefix!r} is unreadable or over the limit" for prefix in omitted]
     routes = router.routes.list_routes()
     saved = (_SavedRoute(str(each.prefix), each.via, not each.masquerade) for each in routes)
-    return {"routes": list(map(list_fields, saved)), "omissions": omissions}
+    return {"routes": list(map(asdict, saved)), "omissions": omissions}
 
 
 @stream_report
@@ -133,4 +134,4 @@ def _describe(router: Router, routes: list[SubnetRoute]) -> Iterator[dict[str, o
         via = [
             {"host": each.nickname, "error": each.error, "note": each.note} for each in candidates
         ]
-        yield list_fields(status) | {"via": via}
+        yield asdict(status) | {"via": via}

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator, Sequence
 
-from meshnet.aio.json_codec import list_fields
+from msgspec.structs import asdict
+
 from meshnet.aio.tasks import wait_first
 from meshnet.errors import MeshError, reason_of
 from meshnet.feature import Node
@@ -239,7 +240,7 @@ class Router:
 
     def report(self) -> list[dict[str, object]]:
         """Return `list_statuses` for the node's report."""
-        return list(map(list_fields, self.list_statuses()))
+        return list(map(asdict, self.list_statuses()))
 
     def _find_troubles(self) -> Iterator[Trouble]:
         if self._error:

@@ -13,6 +13,9 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Protocol
 
+from msgspec import ValidationError
+from msgspec.structs import asdict
+
 from meshnet.features.view.facts import KINDS, Fact, ServiceFact
 from meshnet.features.view.failure_log import OUTCOMES, Failure
 from meshnet.features.view.record import (
@@ -26,8 +29,7 @@ from meshnet.features.view.record import (
 )
 from meshnet.features.view.series import RETENTION_S, Series, SeriesTable, compute_step
 from meshnet.features.view.usage_log import MAX_SAMPLE_INTERVAL_S
-from meshnet.schema import ValidationError, parse_known_fields
-from meshnet.values import Value
+from meshnet.values import parse_value
 from meshnet.wire.cursor import sanitise, sanitise_json
 
 RATE_INTERVAL_S = 2
@@ -67,12 +69,8 @@ def is_flow_key(text: str) -> bool:
 
 
 def encode_line(now: float, kind: str, value: object = None) -> bytes:
-    line = json.dumps([round(now, 3), kind, value], separators=(",", ":"), default=_list_fields)
+    line = json.dumps([round(now, 3), kind, value], separators=(",", ":"), default=asdict)
     return line.encode() + b"\n"
-
-
-def _list_fields(value: Value) -> dict[str, object]:
-    return {name: getattr(value, name) for name in value.__match_args__}
 
 
 class RecordEncoder:
@@ -246,7 +244,7 @@ def _parse_facts(items: Iterable[Sequence[Any]]) -> Iterator[tuple[str, Fact | N
     for key, raw in items:
         if (kind := KINDS.get(key.partition("/")[0])) is not None:
             try:
-                fact = None if raw is None else parse_known_fields(kind, sanitise_json(raw))
+                fact = None if raw is None else parse_value(kind, sanitise_json(raw))
             except ValidationError:
                 continue  # A later release may have extended this kind of fact.
             yield key, fact

@@ -55,38 +55,41 @@ def test_query_takes_precedence_over_a_body_that_is_not_json() -> None:
 
 
 @pytest.mark.parametrize(
-    ("body", "prefix"),
+    ("body", "named"),
     [
-        (b"{}", "text is missing; it should be a string"),
-        (b'{"text": 5}', "text should be a string, not 5"),
-        (b'{"text": null}', "text should be a string, not null"),
-        (b'{"text": "", "keep_s": "5"}', 'keep_s should be a number, not "5"'),
-        (b'{"text": "", "keep_s": true}', "keep_s should be a number, not true"),
-        (b'{"text": "", "keep_s": 1e999}', "keep_s should be a number, not Infinity"),
-        (b'{"text": "", "number": 1.5}', "number should be an integer, not 1.5"),
-        (b'{"text": "", "about": ["a", 3]}', "about[1] should be a string, not 3"),
-        (b'{"text": "", "about": "a"}', 'about should be a list, each a string, not "a"'),
-        (b'{"text": "", "kind": "x"}', 'kind should be one of "news", "warning", not "x"'),
-        (b'{"text": "", "urgent": 1}', "urgent should be true or false, not 1"),
-        (b'{"text": "", "place": {"floor": 1}}', "place.room is missing"),
-        (b'{"text": "", "place": []}', "place should be an object, not a list"),
+        (b"{}", "`text`"),
+        (b'{"text": 5}', "$.text"),
+        (b'{"text": null}', "$.text"),
+        (b'{"text": "", "keep_s": "5"}', "$.keep_s"),
+        (b'{"text": "", "keep_s": true}', "$.keep_s"),
+        (b'{"text": "", "keep_s": 1e999}', "$.keep_s"),
+        (b'{"text": "", "number": 1.5}', "$.number"),
+        (b'{"text": "", "about": ["a", 3]}', "$.about[1]"),
+        (b'{"text": "", "about": "a"}', "$.about"),
+        (b'{"text": "", "kind": "x"}', '`$.kind` should be one of ["news", "warning"]'),
+        (b'{"text": "", "urgent": 1}', "$.urgent"),
+        (b'{"text": "", "place": {"floor": 1}}', "`room` - at `$.place`"),
+        (b'{"text": "", "place": []}', "$.place"),
         (b'{"txet": ""}', "unknown field txet; valid fields: text, keep_s, "),
         (b'{"a\\nb": ""}', r"unknown field a\nb;"),
-        (b"[]", "the body should be an object, not a list"),
-        (b"5", "the body should be an object, not 5"),
+        (b'{"text": "", "place": {"room": "", "flor": 1}}', "unknown field place.flor;"),
+        (b'{"text": "", "kind": "' + b"x" * 5000 + b'"}', "$.kind"),
+        (b'{"\\ud800": ""}', r"unknown field \ud800;"),
+        (b"[]", "`object`"),
+        (b"5", "`object`"),
         (b'{"text"', "the body is not valid JSON"),
         (b"\xff", "the body is not valid JSON"),
         (b"NaN", "the body is not valid JSON: NaN"),
         (b"[" * 100_000, "the body is not valid JSON"),
-        (b'{"text": "\\ud800"}', "text contains a lone surrogate"),
-        (b'{"text": "", "keep_s": 1' + b"0" * 400 + b"}", "keep_s should be a number, not 1000"),
+        (b'{"text": "\\ud800"}', "$.text"),
+        (b'{"text": "", "keep_s": 1' + b"0" * 400 + b"}", "$.keep_s"),
         (b'{"text": "", "number": 1' + b"0" * 5000 + b"}", "the body is not valid JSON"),
     ],
 )
-def test_invalid_field_is_named_in_one_line(body: bytes, prefix: str) -> None:
+def test_invalid_field_is_named_in_one_line(body: bytes, named: str) -> None:
     with pytest.raises(Refused) as refused:
         parse_body(body)
-    assert str(refused.value).startswith(prefix)
+    assert named in str(refused.value)
     assert len(str(refused.value).splitlines()) == 1
     assert len(str(refused.value)) < 300
     assert (refused.value.status, refused.value.code) == (400, "bad_request")
@@ -94,7 +97,7 @@ def test_invalid_field_is_named_in_one_line(body: bytes, prefix: str) -> None:
 
 @pytest.mark.parametrize("values", [{"keep_s": ["x"]}, {"urgent": ["x"]}, {"number": [""]}])
 def test_invalid_query_value_is_rejected(values: dict[str, list[str]]) -> None:
-    with pytest.raises(Refused, match=f"^{next(iter(values))} "):
+    with pytest.raises(Refused, match=f"`..{next(iter(values))}`"):
         parse_query(text=["x"], **values)
 
 

@@ -9,7 +9,9 @@ from contextlib import suppress
 from ipaddress import ip_address
 from typing import cast, get_args
 
-from meshnet.aio.json_codec import list_fields, read_message
+from msgspec.structs import asdict
+
+from meshnet.aio.json_codec import read_message
 from meshnet.aio.tasks import iter_cooperatively
 from meshnet.containers.selectors import is_address_like, parse_network, parse_ports
 from meshnet.errors import PolicyError
@@ -119,7 +121,7 @@ async def gather_refusals(
 
 
 def _build_report(host: str, row: RefusalRow, now: float) -> RefusalReport:
-    fields = {"host": host} | list_fields(row)
+    fields = {"host": host} | asdict(row)
     del fields["age_s"]
     fields |= {"policies": list(row.policies), "last_seen": round(now - row.age_s, 1)}
     return cast(RefusalReport, fields)
