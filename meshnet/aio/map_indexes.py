@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from collections.abc import Set as AbstractSet
+from typing import TYPE_CHECKING
 
 from meshnet.core.gossip.channels.open_channel import OpenChannel
 from meshnet.crdt.base import KeyChange
-from meshnet.crdt.orset import OrMap
 from meshnet.crdt.puts import Put
+
+if TYPE_CHECKING:  # Every channel imports this module, but a node may have no map.
+    from meshnet.crdt.orset import OrMap
 
 # Beyond this many changed keys, the next query checks all keys instead.
 MAX_UNCHECKED_KEYS = 65536

@@ -14,11 +14,17 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from meshnet.client import Client
 from meshnet.containers.address_spec import DEFAULT_LINK_OPTIONS, InterfaceConfig, LinkOptions
-from meshnet.containers.veth import VethPair, get_link, open_veth, remove_port, translate_errors
 from meshnet.errors import ApiError, ConfigError, shorten
 from meshnet.linux.attachments import PORT_PREFIX
+lazy from meshnet.client import Client
+lazy from meshnet.containers.veth import (
+    VethPair,
+    get_link,
+    open_veth,
+    remove_port,
+    translate_errors,
+)
 
 # Long enough for a node to restart during an upgrade; podman does not retry.
 WAIT_FOR_NODE_S = 10.0

@@ -98,6 +98,9 @@ def test_firewall_and_helper_processes_do_not_import_shutil() -> None:
     ("module", "costly"),
     [
         ("meshnet.features.policy.enforcer.server", "hashlib"),
+        ("meshnet.features.policy.enforcer.server", "meshnet.ports"),
+        ("meshnet.features.kubernetes.policy.source", "meshnet.client"),
+        ("meshnet.aio.channel", "meshnet.crdt.orset"),
         ("meshnet.features.kubernetes.api.helper", "logging"),
         ("meshnet.features.metrics.exposition", "http.client"),
     ],
