@@ -16,6 +16,8 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Self
 
+from msgspec import convert
+
 from meshnet._platform.files import lock_file, open_file, set_mode, sync_directory
 from meshnet.errors import LocalProtocolError, StateError
 from meshnet.ids import PeerName
@@ -269,10 +271,7 @@ def _estimate_generation() -> int:
 
 
 def _parse_targets(content: bytes) -> tuple[str, ...]:
-    stored = json.loads(content)
-    if not isinstance(stored, list) or not all(isinstance(target, str) for target in stored):
-        raise ValueError("not a list of addresses")
-    return tuple(stored)
+    return convert(json.loads(content), tuple[str, ...])
 
 
 def _parse_absences(content: bytes) -> dict[str, float]:

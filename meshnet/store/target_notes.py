@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+from msgspec import convert, to_builtins
+
 from meshnet.ids import PeerName, split_host_port
 from meshnet.store.files import read_file
 from meshnet.store.record_file import parse_record_file, write_record_file
@@ -27,14 +29,10 @@ NO_NOTES = TargetNotes({}, frozenset(), frozenset())
 
 def parse_target_notes(data: bytes) -> TargetNotes:
     """Parse the content of the notes file. Raises ValueError if it is damaged."""
-    try:
-        stored = json.loads(parse_record_file(data))
-        peers = {address: PeerName.parse(name) for address, name in stored["peers"].items()}
-        notes = TargetNotes(peers, frozenset(stored["left"]), frozenset(stored["forgotten"]))
-        if not all(split_host_port(address, 0)[0] for address in (*peers, *notes.left)):
-            raise ValueError("an address has no host")
-    except (KeyError, TypeError, AttributeError) as error:
-        raise ValueError(str(error)) from None
+    stored = json.loads(parse_record_file(data))
+    notes = convert(stored, TargetNotes, dec_hook=lambda _kind, text: PeerName.parse(text))
+    if not all(split_host_port(address, 0)[0] for address in (*notes.peers, *notes.left)):
+        raise ValueError("an address has no host")
     return notes
 
 
@@ -48,9 +46,5 @@ def read_target_notes(state_dir: Path) -> TargetNotes:
 
 def write_target_notes(state_dir: Path, notes: TargetNotes) -> None:
     """Durably replace the recorded notes. Raises OSError."""
-    content = {
-        "peers": {address: str(peer) for address, peer in notes.peers.items()},
-        "left": sorted(notes.left),
-        "forgotten": sorted(notes.forgotten),
-    }
+    content = to_builtins(notes, enc_hook=str, order="deterministic")
     write_record_file(state_dir / TARGET_NOTES_FILE, json.dumps(content).encode())

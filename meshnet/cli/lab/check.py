@@ -10,7 +10,6 @@ import subprocess
 import time
 from collections.abc import Callable, Iterator, Sequence
 
-from attrs import define
 from rich.text import Text
 
 from meshnet.cli.lab.hosts import terminate
@@ -18,6 +17,7 @@ from meshnet.cli.lab.impairments import Impairments
 from meshnet.cli.lab.mesh import LabHost, LabMesh
 from meshnet.cli.render import Listing, add_row, format_ms
 from meshnet.report import ConnectionReport
+from meshnet.values import Value
 
 _PINGS = 3
 # On a lossy underlay, one reply to this many pings counts as success.
@@ -32,8 +32,7 @@ _MAX_MEASURED_PAIRS = 6
 _SERVER_WAIT_S = 5.0
 
 
-@define(frozen=True)
-class PairResult:
+class PairResult(Value):
     """The ping and TCP results for one pair of lab hosts; ``None`` marks a missing measurement."""
 
     first: str

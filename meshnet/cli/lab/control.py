@@ -16,12 +16,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypedDict, cast
 
-from attrs import define
-
 from meshnet.cli.lab.directory import list_lab_directories
 from meshnet.cli.lab.hosts import LabError
 from meshnet.cli.lab.mesh import LabHost, LabMesh, host_name
 from meshnet.errors import MeshError
+from meshnet.values import Value
 
 DIRECTIONS = ("both", "in", "out")
 
@@ -70,8 +69,7 @@ class _Reply(TypedDict, total=False):
     error: str
 
 
-@define(frozen=True)
-class LabClient:
+class LabClient(Value):
     """A client for a running lab, whose name is the PID of its `lab run` process."""
 
     name: str

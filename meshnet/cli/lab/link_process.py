@@ -20,12 +20,11 @@ import time
 from collections.abc import Sequence
 from random import Random
 
-from attrs import define
-
 from meshnet.cli.lab.impairments import Impairments
 from meshnet.cli.lab.link_emulator import EmulatedLink
 from meshnet.cli.lab.partitions import port_name
 from meshnet.core.timers import earliest
+from meshnet.values import Value
 
 READY = b"ready\n"
 
@@ -50,8 +49,7 @@ def build_arguments(count: int, impairments: Impairments) -> list[str]:
     return ["-m", "meshnet.cli.lab.link_process", str(count), *map(str, numbers)]
 
 
-@define(frozen=True)
-class _Direction:
+class _Direction(Value):
     """One direction of a link: a source TAP descriptor, the link model, and a target descriptor."""
 
     source: int

@@ -1,12 +1,12 @@
 """The updates of the policy engine's inputs, and their encoding as a `Fact` between processes.
 
-A ``value`` of None deletes the key. The encoding must not change, because during a package upgrade,
-a node can start the helper processes of another release.
+A class's ``tag`` is its fact's kind. A ``value`` of None deletes the key. The encoding must not
+change, because during a package upgrade, a node can start the helper processes of another release.
 """
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, get_args
 
 from meshnet.features import policy
 from meshnet.features.policy import Fact, PodFact, messages
@@ -14,91 +14,91 @@ from meshnet.features.policy.messages import PortFact, SettingsFact
 from meshnet.values import Value
 
 
-class SettingsUpdate(Value):
+class SettingsUpdate(Value, tag=messages.SETTINGS):
     """The node's settings. The key is empty."""
 
     key: str
     value: SettingsFact
 
 
-class DefaultGuardsUpdate(Value):
+class DefaultGuardsUpdate(Value, tag=messages.DEFAULT_GUARDS):
     """Whether the host needs the default guards. The key is empty."""
 
     key: str
     value: bool | None
 
 
-class NativeUpdate(Value):
+class NativeUpdate(Value, tag=messages.NATIVE):
     """A key of the channel ``policies``, and its value decoded as Latin-1."""
 
     key: str
     value: str | None
 
 
-class NetworkPolicyUpdate(Value):
+class NetworkPolicyUpdate(Value, tag=policy.NETWORK_POLICY):
     """A NetworkPolicy's ``NAMESPACE/NAME``, and its ``spec`` as JSON text."""
 
     key: str
     value: str | None
 
 
-class BindingUpdate(Value):
+class BindingUpdate(Value, tag=messages.BINDING):
     """The devices that lead to other hosts, while addresses are bound. The key is empty."""
 
     key: str
     value: tuple[str, ...] | None
 
 
-class LossUpdate(Value):
+class LossUpdate(Value, tag=messages.LOSS):
     """A peer's name, and the IP and MAC addresses that it lists but has lost, in hexadecimal."""
 
     key: str
     value: tuple[str, ...] | None
 
 
-class HostUpdate(Value):
+class HostUpdate(Value, tag=messages.HOST):
     """A peer's name, and its nickname."""
 
     key: str
     value: str | None
 
 
-class EndpointUpdate(Value):
+class EndpointUpdate(Value, tag=messages.ENDPOINT):
     """A ``PEER/SLOT`` of the channel ``endpoints``, and its content in hexadecimal."""
 
     key: str
     value: str | None
 
 
-class PortUpdate(Value):
+class PortUpdate(Value, tag=messages.PORT):
     """The id of a local container's endpoint record, and its bridge port."""
 
     key: str
     value: PortFact | None
 
 
-class NodeUpdate(Value):
+class NodeUpdate(Value, tag=policy.NODE):
     """A peer's name, and the IP addresses of its Node."""
 
     key: str
     value: tuple[str, ...] | None
 
 
-class PodUpdate(Value):
+class PodUpdate(Value, tag=policy.POD):
     """The UID that the kubelet passes to CNI, and its pod, unless finished or on hostNetwork."""
 
     key: str
     value: PodFact | None
 
 
-class NamespaceUpdate(Value):
+class NamespaceUpdate(Value, tag=policy.NAMESPACE):
     """A namespace's name, and its labels."""
 
     key: str
     value: tuple[tuple[str, str], ...] | None
 
 
-class ResolvedUpdate(Value):
+class ResolvedUpdate(Value, tag=messages.RESOLVED):
     """A lease's id, and its address in hexadecimal, the names in rules, and whether it expired."""
 
     key: str
@@ -111,29 +111,14 @@ WorkloadUpdate = (
 _SettingUpdate = SettingsUpdate | DefaultGuardsUpdate | BindingUpdate
 Update = _SettingUpdate | NativeUpdate | NetworkPolicyUpdate | WorkloadUpdate | ResolvedUpdate
 
-_TYPES: dict[str, type[Update]] = {
-    messages.SETTINGS: SettingsUpdate,
-    messages.DEFAULT_GUARDS: DefaultGuardsUpdate,
-    messages.NATIVE: NativeUpdate,
-    policy.NETWORK_POLICY: NetworkPolicyUpdate,
-    messages.BINDING: BindingUpdate,
-    messages.LOSS: LossUpdate,
-    messages.HOST: HostUpdate,
-    messages.ENDPOINT: EndpointUpdate,
-    messages.PORT: PortUpdate,
-    messages.RESOLVED: ResolvedUpdate,
-    policy.NODE: NodeUpdate,
-    policy.POD: PodUpdate,
-    policy.NAMESPACE: NamespaceUpdate,
-}
-_KINDS = {type_: kind for kind, type_ in _TYPES.items()}
+_TYPES: dict[object, type[Update]] = {each.__struct_config__.tag: each for each in get_args(Update)}
 # JSON turns these values into plain sequences.
 _RECORD_TYPES = {messages.SETTINGS: SettingsFact, messages.PORT: PortFact, policy.POD: PodFact}
 
 
 def pack_update(update: Update) -> Fact:
     """Encode an update for the enforcer."""
-    return Fact(_KINDS[type(update)], update.key, update.value)
+    return Fact(str(update.__struct_config__.tag), update.key, update.value)
 
 
 def parse_update(kind: str, key: str, value: Any) -> Update | None:

@@ -7,7 +7,9 @@ import json
 import re
 from collections.abc import Callable
 from ipaddress import IPv4Address, ip_address, ip_network
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
+
+from msgspec import Meta, convert
 
 from meshnet.containers.selectors import MAX_PORT
 from meshnet.crdt.base import MAX_VALUE_BYTES
@@ -32,6 +34,8 @@ _SCOPE = re.compile(r"[a-z0-9_.-]*")
 _BASIC_CHECK = re.compile(r"(tcp|http:/(?!/)[!-~]*)?")
 # The stored selector of a service with an extended check has this term (wire.md section 6.14).
 _EXTENDED_TERM = "requires", "extended-check"
+
+_Port = Annotated[int, Meta(gt=0, le=MAX_PORT)]
 
 
 class Record(NamedTuple):
@@ -121,10 +125,8 @@ def parse_record(packed: bytes) -> Record | None:
     in `Record.ignored`. A selector is all or nothing, because fewer terms select more containers.
     """
     try:
-        fields = json.loads(packed.decode())
-        if not isinstance(fields, dict):
-            return None
-        selector = tuple(map(_parse_term, _require_type(fields.get("select", []), list)))
+        fields = convert(json.loads(packed.decode()), dict[str, object])
+        selector = tuple(map(_parse_term, convert(fields.get("select", []), list)))
     except ValueError, RecursionError:
         return None
     reader = _FieldReader(fields)
@@ -174,7 +176,7 @@ class _FieldReader:
         self, name: str, parse: Callable[[object], T], identify: Callable[[T], object]
     ) -> tuple[T, ...]:
         """Read the valid items of a list; of those with the same identity, only the first."""
-        values: list[object] = self.read(name, lambda value: _require_type(value, list), [])
+        values: list[object] = self.read(name, lambda value: convert(value, list), [])
         items: dict[object, T] = {}
         for value in values[:MAX_STORED_PORTS]:
             with contextlib.suppress(ValueError):
@@ -185,23 +187,17 @@ class _FieldReader:
         return tuple(items.values())
 
 
-def _require_type[T](value: object, kind: type[T]) -> T:
-    if type(value) is not kind:  # `isinstance` would accept a bool as an int.
-        raise ValueError(f"expected {kind.__name__}")
-    return value
-
-
 def _parse_flag(value: object) -> bool:
-    return _require_type(value, bool)
+    return convert(value, bool)
 
 
 def _parse_subnet(value: object) -> Network:
-    address, _, length = _require_type(value, str).partition("/")
+    address, _, length = convert(value, str).partition("/")
     return ip_network(f"{_parse_address(address)}/{length}")
 
 
 def _parse_address(value: object) -> Address:
-    if "%" in (text := _require_type(value, str)):
+    if "%" in (text := convert(value, str)):
         raise ValueError("a VIP has no zone")
     return ip_address(text)
 
@@ -211,40 +207,23 @@ def _parse_check(value: object) -> tuple[str, int]:
     if isinstance(value, str) and _BASIC_CHECK.fullmatch(value):
         return value, 0
     if isinstance(value, dict) and value.keys() == {"target", "timeout"}:
-        target, timeout = (_require_type(value[key], str) for key in ("target", "timeout"))
+        target, timeout = (convert(value[key], str) for key in ("target", "timeout"))
         if target and syntax.parse_check(target) == target:
             return target, syntax.parse_check_timeout(timeout)
     raise ValueError("unknown health check")
 
 
 def _parse_term(value: object) -> tuple[str, str]:
-    key, text = (_require_type(each, str) for each in _require_type(value, list))
+    key, text = convert(value, tuple[str, str])
     if not (key + text).isprintable():
         raise ValueError("a selector's term is not printable")
     return key, text
 
 
-def _parse_protocol(value: object) -> Protocol:
-    if value not in ("tcp", "udp"):
-        raise ValueError("unknown protocol")
-    return "tcp" if value == "tcp" else "udp"
-
-
-def _parse_port_number(value: object) -> int:
-    if not 0 < (number := _require_type(value, int)) <= MAX_PORT:
-        raise ValueError("invalid port number")
-    return number
-
-
 def _parse_port(value: object) -> ServicePort:
-    protocol, port, target = _require_type(value, list)
-    return ServicePort(
-        _parse_protocol(protocol), _parse_port_number(port), _parse_port_number(target)
-    )
+    return ServicePort(*convert(value, tuple[Protocol, _Port, _Port]))
 
 
 def _parse_published(value: object) -> PublishedPort:
-    protocol, host_port, port, text = _require_type(value, list)
-    address = IPv4Address(text) if _require_type(text, str) else None
-    numbers = _parse_port_number(host_port), _parse_port_number(port)
-    return PublishedPort(_parse_protocol(protocol), *numbers, address)
+    protocol, host_port, port, address = convert(value, tuple[Protocol, _Port, _Port, str])
+    return PublishedPort(protocol, host_port, port, IPv4Address(address) if address else None)
