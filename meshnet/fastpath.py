@@ -159,17 +159,19 @@ def _find_troubles(path: KernelPath, mesh: Mesh) -> list[Trouble]:
     if path.oversize_error:
         text = f"packets that exceed the overlay MTU may be lost: {path.oversize_error}"
         advice = "Set the containers' MTU to the overlay MTU, or load the missing kernel modules."
-        found.append(Trouble("long-packets", text, "", advice))
+        found.append(Trouble("long-packets", text, advice=advice))
     if reason := path.leak_filter_error:
         text = f"ICMP errors or a flush of the IPsec policies could leak plaintext: {reason}"
         advice, command = kernel.find_remedy(reason)
         advice += " Alternatively, set --fastpath off."
-        found.append(Trouble("rules-rejected", text, path.driver, advice, command))
+        found.append(
+            Trouble("rules-rejected", text, about=path.driver, advice=advice, command=command)
+        )
     is_recent = time.monotonic() - path.deleted_at < _DELETED_TROUBLE_S
     # A stopping switch deletes its own device.
     if path.deleted and is_recent and path.driver != "ovs":
         text = f"another process deleted the fast path device {path.deleted}; it was recreated"
-        found.append(Trouble("fast-path-deleted", text, "", _build_deletion_advice(path)))
+        found.append(Trouble("fast-path-deleted", text, advice=_build_deletion_advice(path)))
     return found
 
 

@@ -63,7 +63,9 @@ class Advertiser:
                 except ResolveError as error:
                     text = f"cannot resolve the advertised name: {error}"
                     advice = "Correct --advertise or the DNS record. The node keeps retrying."
-                    troubles.append(Trouble("advertise-unresolved", text, name, advice))
+                    troubles.append(
+                        Trouble("advertise-unresolved", text, about=name, advice=advice)
+                    )
                 found = dict.fromkeys(each for endpoints in known.values() for each in endpoints)
                 self._mesh.set_advertised(tuple(found)[:MAX_ENDPOINTS])
             self._troubles.tell(_SOURCE, troubles)

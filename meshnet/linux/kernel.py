@@ -73,7 +73,9 @@ class KernelFeature(NamedTuple):
         """Build the trouble of a node that does without the feature."""
         text, (advice, command) = f"{self.absence}, needed for {self.needed_for}", self.remedy
         advice = f"{advice} Then restart the node. {alternative}".rstrip()
-        return Trouble("kernel-feature-missing", text, self.id, advice, command)
+        return Trouble(
+            "kernel-feature-missing", text, about=self.id, advice=advice, command=command
+        )
 
     def is_needed_by(self, script: str) -> bool:
         """Return True if an `nft` script uses this part of nftables."""

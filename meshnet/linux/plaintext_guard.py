@@ -167,7 +167,9 @@ class NftablesGuard:
         text = f"a change of the routes could leak plaintext for trusted subnets: {self._error}"
         advice, command = kernel.find_remedy(self._error)
         advice += " Alternatively, unset --trusted-subnets."
-        return [Trouble("rules-rejected", text, "trusted-subnets", advice, command)]
+        return [
+            Trouble("rules-rejected", text, about="trusted-subnets", advice=advice, command=command)
+        ]
 
     def close(self) -> None:
         # Otherwise a peer without a state that restarts during an outage would pin the device of

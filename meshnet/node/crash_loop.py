@@ -41,4 +41,6 @@ def find_crash_troubles(times: list[float]) -> list[Trouble]:
     if len(times) < MIN_CRASHES or not 0 <= time.time() - times[0] < WINDOW_S:
         return []
     text = f"the node has crashed or been killed {MIN_CRASHES} times in {WINDOW_S / 60:g} minutes"
-    return [Trouble("process-ends", text, "node", _ADVICE, "journalctl -u meshnet")]
+    return [
+        Trouble("process-ends", text, about="node", advice=_ADVICE, command="journalctl -u meshnet")
+    ]

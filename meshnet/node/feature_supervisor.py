@@ -273,7 +273,12 @@ class FeatureSupervisor:
         self.mesh.troubles.tell(
             "node.features",
             [
-                Trouble("feature-failed", f"feature {name} is not working: {reason}", name, advice)
+                Trouble(
+                    "feature-failed",
+                    f"feature {name} is not working: {reason}",
+                    about=name,
+                    advice=advice,
+                )
                 for name, reason in self._failures.items()
                 if reason
             ],

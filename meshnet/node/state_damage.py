@@ -51,7 +51,7 @@ def find_disk_troubles(state: FileState) -> list[Trouble]:
         state.store_generation()
     except StateError as error:
         advice = "Free space on the disk of --state-dir, or make it writable."
-        return [Trouble("disk", f"the node runs, but stores no changes: {error}", "", advice)]
+        return [Trouble("disk", f"the node runs, but stores no changes: {error}", advice=advice)]
     return []
 
 
@@ -63,7 +63,9 @@ def find_damage_troubles(state_dir: Path) -> list[Trouble]:
         for name in names:
             text = f"the state file {name} was damaged: {_describe_loss(name, names)}"
             command = shlex.join(["rm", f"{state_dir.absolute() / name}{DAMAGED_SUFFIX}"])
-            troubles.append(Trouble("state-damaged", text, name, _ADVICE, command))
+            troubles.append(
+                Trouble("state-damaged", text, about=name, advice=_ADVICE, command=command)
+            )
     return troubles
 
 

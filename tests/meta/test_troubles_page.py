@@ -61,6 +61,12 @@ def find_trouble_ids() -> set[str]:
     return found
 
 
+def test_troubles_name_their_optional_arguments() -> None:
+    for path, node in find_calls({"Trouble"}):
+        if isinstance(node.func, ast.Name) and node.func.id == "Trouble":
+            assert len(node.args) <= 2, f"{path}:{node.lineno}: pass the others by keyword"
+
+
 def test_catalogue_has_exactly_the_ids_that_the_source_reports() -> None:
     assert set(load_catalogue()) == find_trouble_ids()
 

@@ -92,7 +92,7 @@ class Adopter:
             text = "no admin has adopted the policies and services that a lock or an eviction froze"
             text += f": {self._error}" if self._error else ""
             advice = "Reconnect the admin that ran the command, or evict it."
-            yield Trouble("adoption-pending", text, "", advice, "", _TROUBLE_GRACE_S)
+            yield Trouble("adoption-pending", text, advice=advice, lasts_s=_TROUBLE_GRACE_S)
 
     @property
     def _is_admin(self) -> bool:

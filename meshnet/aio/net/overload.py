@@ -37,7 +37,7 @@ class OverloadDetector:
             return []
         text = f"the node is overloaded: it drops {self._drop_ratio:.0%} of incoming packets"
         advice = "Set --workers 2, or more if the host has more cores."
-        return [Trouble("too-slow", text, "", advice, lasts_s=_MIN_DURATION_S)]
+        return [Trouble("too-slow", text, advice=advice, lasts_s=_MIN_DURATION_S)]
 
     def _sample(self) -> None:
         counters = self._engine.counters

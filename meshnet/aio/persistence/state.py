@@ -148,7 +148,9 @@ class PersistedState:
         if not self.targets.error:
             return []
         text = f"recent changes to the peer list will be lost on restart: {self.targets.error}"
-        return [Trouble("disk", text, "", "Free space on the disk of --state-dir, or replace it.")]
+        return [
+            Trouble("disk", text, advice="Free space on the disk of --state-dir, or replace it.")
+        ]
 
     async def stop(self) -> None:
         """Flush the unsaved dial targets and peer absence times to disk. Failures are logged."""

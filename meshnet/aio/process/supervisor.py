@@ -96,7 +96,7 @@ class Supervisor:
         state = "is crash-looping" if is_looping else "was replaced"
         text = f"{self.name} {state}: {self._reason or self._last_exit}"
         advice = "Check the node's log for the cause. The node keeps restarting it, with backoff."
-        return [Trouble("process-ends", text, self.name, advice)]
+        return [Trouble("process-ends", text, about=self.name, advice=advice)]
 
     def start(self) -> None:
         """Launch the process, and watch for its exit. Launch errors propagate."""

@@ -160,7 +160,7 @@ class DepartureTracker:
         config, gate = self._components.config, self._components.gate
         if config.capabilities & EPHEMERAL and gate and config.identity.name in gate.roster.admins:
             text = "--ephemeral has no effect, because an admin is never released"
-            yield Trouble("ephemeral-admin", text, "", "Remove the option from this host.")
+            yield Trouble("ephemeral-admin", text, advice="Remove the option from this host.")
         if waiting := self._without_quorum:
             cause = "more hosts were lost than are reachable, which may be a partition"
             command = "evict --keep-invitation" if gate else "rmpeer"
@@ -171,7 +171,7 @@ class DepartureTracker:
         else:
             return
         text = f"expired ephemeral hosts ({len(waiting)}) are not released, because {cause}"
-        yield Trouble("release-waits", text, "", advice)
+        yield Trouble("release-waits", text, advice=advice)
 
     def _read_roster(self) -> tuple[set[PeerName], set[PeerName], list[PeerName]]:
         """Return the ephemeral members, the others that left unmarked, and the usable admins."""

@@ -176,7 +176,7 @@ class AddressAuditor:
                 advice = "" if port.is_guarded else "It can intercept that traffic. "
                 advice += "Remove the address from it, or stop it. "
                 advice += "Drop its capabilities NET_ADMIN and NET_RAW unless it needs them."
-                yield Trouble("address-spoofed", text, name, advice)
+                yield Trouble("address-spoofed", text, about=name, advice=advice)
 
 
 def _find_port_names(bridge: int, macs: Collection[bytes]) -> dict[bytes, str]:

@@ -158,7 +158,14 @@ class PortReconciler:
                     advice = "Reattach the container."
                     command = shlex.join(["meshnet", "attach", attachment.target])
                 text = f"{label} may be disconnected: {reason}"
-                yield Trouble("container-cut-off", text, name, advice, command, _SETUP_GRACE_S)
+                yield Trouble(
+                    "container-cut-off",
+                    text,
+                    about=name,
+                    advice=advice,
+                    command=command,
+                    lasts_s=_SETUP_GRACE_S,
+                )
 
 
 async def _reattach(node: Node, port: str, target: str) -> str:

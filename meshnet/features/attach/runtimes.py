@@ -120,7 +120,15 @@ class RuntimeWatcher:
                     f"DNS ignores the health of {self._ports.get_display_name(ids[0])}{others}, as "
                     f"no API listens at {runtime.api.path}"
                 )
-                yield Trouble("health-unknown", text, name, *_REMEDIES[name], API_GRACE_S)
+                advice, command = _REMEDIES[name]
+                yield Trouble(
+                    "health-unknown",
+                    text,
+                    about=name,
+                    advice=advice,
+                    command=command,
+                    lasts_s=API_GRACE_S,
+                )
 
     async def _restore_scope(self, id_: str) -> None:
         """Derive a plugin container's scope, if its record is an older release's or was lost."""

@@ -177,7 +177,7 @@ def _build_trouble(address: BindAddress, error: OSError) -> tuple[str, Trouble]:
         reason = f"no permission to bind port {address.port}"
         advice = "Grant the node CAP_NET_BIND_SERVICE (in a container, --cap-add NET_BIND_SERVICE)."
     text = f"cannot serve DNS on {address}: {reason}"
-    return reason, Trouble("dns-not-listening", text, str(address), advice)
+    return reason, Trouble("dns-not-listening", text, about=str(address), advice=advice)
 
 
 class HostResolver:
@@ -224,7 +224,7 @@ class HostResolver:
     def troubles(self) -> Iterator[Trouble]:
         if self._error:
             text = f"this host cannot resolve mesh names: {self._error}"
-            yield Trouble("dns-not-on-host", text, "", "Containers are not affected.")
+            yield Trouble("dns-not-on-host", text, advice="Containers are not affected.")
 
 
 class FailedLookup(Value):
@@ -558,12 +558,17 @@ class DnsService:
         yield from self._host_resolver.troubles()
         for text in explain_unserved_names([self._node.mesh.config.nickname.partition(".")[0]]):
             advice = "Restart the node with another --nickname."
-            yield Trouble("dns-nickname-not-served", text, "", advice)
+            yield Trouble("dns-nickname-not-served", text, advice=advice)
         yield from self._state.troubles
         yield from self._helper.troubles() if self._helper else ()
         if self._start_error:
             text = f"dns failed to start: {self._start_error}"
-            yield Trouble("feature-failed", text, "dns", "Fix the cause. The node keeps retrying.")
+            yield Trouble(
+                "feature-failed",
+                text,
+                about="dns",
+                advice="Fix the cause. The node keeps retrying.",
+            )
 
 
 def add_route(device: str, source: Address) -> None:

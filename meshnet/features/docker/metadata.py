@@ -232,7 +232,7 @@ class MetadataUpdater:
         if (error := self._watcher.error) and self._find_unnamed_ports():
             text = f"containers have no names, as {self._api.path} cannot be read: {error}"
             advice = "Start dockerd, or run the node with DOCKER_HOST=unix://PATH."
-            yield Trouble("docker-unread", text, "", advice, "", API_GRACE_S)
+            yield Trouble("docker-unread", text, advice=advice, lasts_s=API_GRACE_S)
 
     async def _find_collisions(self) -> list[Trouble]:
         endpoints = self._endpoints
@@ -291,7 +291,7 @@ class MetadataUpdater:
         names = self._names[entry.id] = select_names(requested)
         warnings = "; ".join(explain_unserved_names(requested) + explain_unserved_names([hostname]))
         text, advice = f"container {short_id}: {warnings}", "Correct the container's names."
-        trouble = Trouble("docker-name-not-served", text, short_id, advice)
+        trouble = Trouble("docker-name-not-served", text, about=short_id, advice=advice)
         self._unserved[entry.id] = [trouble] if warnings else []
         return select_names([*names, *added])
 
@@ -380,4 +380,4 @@ def report_collisions(
             f"outside the client's Compose project ({projects})"
         )
         advice = f"Use {names[0]}.{domain}, or give each project its own network."
-        yield Trouble("docker-name-collision", text, network, advice)
+        yield Trouble("docker-name-collision", text, about=network, advice=advice)

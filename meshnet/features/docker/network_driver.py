@@ -107,7 +107,9 @@ class NetworkDriver:
             if (ignored := format_options(keys)) and (found := ports.find_port(port)) is not None:
                 name = ports.get_display_name(found.attachment.id)
                 text = f"container {name} has options without effect: {ignored}"
-                yield Trouble("docker-option-ignored", text, port, "Reconnect it without them.")
+                yield Trouble(
+                    "docker-option-ignored", text, about=port, advice="Reconnect it without them."
+                )
 
     async def watch_version(self) -> NoReturn:
         """Read dockerd's version after each request for a name. A starting dockerd has no API."""

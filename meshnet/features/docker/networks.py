@@ -112,14 +112,19 @@ class NetworkStore:
             if ignored := format_options(_iter_ignored_options(network, overlay_mtu)):
                 text = f"Docker network {network['Name']} has options without effect: {ignored}"
                 advice = "Recreate the network without them."
-                yield Trouble("docker-option-ignored", text, network["Name"], advice)
+                yield Trouble("docker-option-ignored", text, about=network["Name"], advice=advice)
             if network.get("Internal"):
                 text = (
                     f"Docker network {network['Name']} is not isolated by --internal: other "
                     "networks reach its containers, and their DNS queries are forwarded upstream"
                 )
                 advice = "Restrict them with a network policy, and recreate it without --internal."
-                yield Trouble("docker-option-ignored", text, f"{network['Name']}/internal", advice)
+                yield Trouble(
+                    "docker-option-ignored",
+                    text,
+                    about=f"{network['Name']}/internal",
+                    advice=advice,
+                )
 
     async def put(self, id_: str, network: DockerNetwork | None) -> None:
         """Record a network, or delete its record if ``network`` is None."""

@@ -192,7 +192,7 @@ def _build_trouble(container: Container, reason: str = "") -> Trouble:
     return Trouble(
         "container-not-started",
         f"{name} has a restart policy, but Docker cannot start it: {reason}",
-        name,
-        "Remove the cause and start the container, or remove the container.",
-        f"docker start {name}",
+        about=name,
+        advice="Remove the cause and start the container, or remove the container.",
+        command=f"docker start {name}",
     )

@@ -94,16 +94,34 @@ class DropDetector:
         blocked = {path for path in self._verdicts.blocked if self._is_needed(path, host, survey)}
         if not blocked:
             return []
-        remedy = _build_remedy(self._build_needs(host, exposed), blocked, survey)
+        advice, command = _build_remedy(self._build_needs(host, exposed), blocked, survey)
         lasts_s = _SETTLE_S if self._verdicts.has_any_probe_passed else 0.0
         name, traffic = host.overlay.name, {path.traffic for path in blocked}
         firewall, troubles = survey.manager or "the host firewall", []
         if dropped := dict.fromkeys(text for key, text in _DESCRIPTIONS.items() if key in traffic):
             text = f"{firewall} drops {', '.join(dropped)}"
-            troubles.append(Trouble("host-firewall", text, name, *remedy, lasts_s))
+            troubles.append(
+                Trouble(
+                    "host-firewall",
+                    text,
+                    about=name,
+                    advice=advice,
+                    command=command,
+                    lasts_s=lasts_s,
+                )
+            )
         if Traffic.BRIDGED in traffic:
             text = f"{firewall} drops packets forwarded from {name} to {name}"
-            troubles.append(Trouble("bridge-filtered", text, name, *remedy, lasts_s))
+            troubles.append(
+                Trouble(
+                    "bridge-filtered",
+                    text,
+                    about=name,
+                    advice=advice,
+                    command=command,
+                    lasts_s=lasts_s,
+                )
+            )
         return troubles
 
     def _update_verdicts(self, host: Interfaces) -> None:

@@ -460,13 +460,15 @@ class Addresses:
         if error := self._persister.error:
             text = f"allocation is suspended, as the state cannot be written: {error}"
             advice = adapt_options("Free space on the disk of --state-dir, or replace it.")
-            yield Trouble("disk", text, "", advice)
+            yield Trouble("disk", text, advice=advice)
         if self._exhausted_subnet is not None:
             yield Trouble("no-free-address", self._explain_exhaustion(self._exhausted_subnet))
         yield from self._reclaimer.report_stranded(self.range)
         for lost in self._lost.values():
             text = f"{lost.use.id} lost {lost.use.address}, used by {lost.holder} on another host"
-            yield Trouble("address-lost", text, str(lost.use.address), "Assign it a new address.")
+            yield Trouble(
+                "address-lost", text, about=str(lost.use.address), advice="Assign it a new address."
+            )
 
     def _explain_no_range(self) -> str:
         if self.may_have_lost_owners:

@@ -59,5 +59,9 @@ def report_forgers(channel: Channel[OwnerMap]) -> Iterator[Trouble]:
         text = f"the peer {writer.short} claims addresses with a forged version, which is ignored"
         advice = "Stop that peer, and delete its data on another host. Reset it before it rejoins."
         yield Trouble(
-            "forged-version", text, str(writer), advice, f"meshnet rmpeer --data {writer}"
+            "forged-version",
+            text,
+            about=str(writer),
+            advice=advice,
+            command=f"meshnet rmpeer --data {writer}",
         )

@@ -117,7 +117,9 @@ class HostAddresses:
             )
             advice = "Enable it, also in the host's boot configuration, and restart the node."
             sysctls = (f"net/ipv6/conf/{name}/disable_ipv6=0" for name in ("default", interface))
-            yield Trouble("ipv6-disabled", text, "", advice, shlex.join(["sysctl", "-w", *sysctls]))
+            yield Trouble(
+                "ipv6-disabled", text, advice=advice, command=shlex.join(["sysctl", "-w", *sysctls])
+            )
 
     async def _release_stale(self) -> None:
         addresses = self._addresses

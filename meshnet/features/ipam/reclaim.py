@@ -207,7 +207,7 @@ class Reclaimer:
         if stranded and stranded > sum(r["addresses"] for r in self.owners() if r["reachable"]):
             text = f"{stranded} released addresses cannot be reused; {self.suggest_remedy(range_)}"
             advice = "Make short-lived hosts ephemeral."
-            yield Trouble("addresses-stranded", text, "", advice, lasts_s=_STRANDED_GRACE_S)
+            yield Trouble("addresses-stranded", text, advice=advice, lasts_s=_STRANDED_GRACE_S)
 
     def suggest_remedy(self, subnet: Network) -> str:
         """Return advice for an exhausted subnet: reconnect or remove its unreachable owners."""

@@ -84,12 +84,12 @@ class IpamService:
                 f"this host is configured with the range {configured}, but uses the mesh's, {used}"
             )
             advice = f"Set --ipalloc-range to {used}, or remove it."
-            yield Trouble("range-differs", text, "", advice)
+            yield Trouble("range-differs", text, advice=advice)
         elif (
             self.subnet and self.addresses.ranges and not self.addresses.range_with(self.subnet[0])
         ):
             text = f"--ipalloc-default-subnet {self.subnet} is not within the mesh's range, {used}"
-            yield Trouble("range-differs", text, "", "Specify a subnet of that range, or none.")
+            yield Trouble("range-differs", text, advice="Specify a subnet of that range, or none.")
 
 
 @contextlib.asynccontextmanager

@@ -61,7 +61,7 @@ def build_forbidden_trouble(permission: str, about: str) -> Trouble:
     return Trouble(
         "kubernetes-forbidden",
         f"meshnet's service account lacks the permission to {permission}",
-        about,
+        about=about,
         advice="Apply meshnet's manifest again, which restores its RBAC rules.",
         lasts_s=_DENIAL_GRACE_S,
     )

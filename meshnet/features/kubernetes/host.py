@@ -40,7 +40,8 @@ async def prepare_host(node: Node) -> None:
     def find_module_troubles() -> Iterator[Trouble]:
         if reason := firewall.br_netfilter_error:
             text = f"pods cannot reach Services, and no pod can start, as {reason}"
-            yield Trouble("kubernetes-br-netfilter", text, "", *kernel.BR_NETFILTER.remedy)
+            advice, command = kernel.BR_NETFILTER.remedy
+            yield Trouble("kubernetes-br-netfilter", text, advice=advice, command=command)
 
     conf_dir, overlay, troubles = (
         node.settings[CNI_CONF_DIR],
@@ -72,7 +73,9 @@ def find_conflicts(conf_dir: Path, overlay: str = "") -> list[Trouble]:
         advice = "Uninstall the other pod network, move its configuration away on the host, and "
         advice += "recreate this node's pods."
         moves = (shlex.join(["mv", str(path), f"{path}.disabled"]) for path in earlier)
-        troubles.append(Trouble("kubernetes-cni-shadowed", text, "", advice, " && ".join(moves)))
+        troubles.append(
+            Trouble("kubernetes-cni-shadowed", text, advice=advice, command=" && ".join(moves))
+        )
     return troubles
 
 
@@ -88,7 +91,7 @@ def find_running_weave(port: int) -> Trouble | None:
             )
             advice = "meshnet starts once Weave Net has left this node. To move one node at a "
             advice += f"time, follow {weave.GUIDE}. The command stops all traffic of Weave Net."
-            return Trouble("kubernetes-weave-running", text, "", advice, _DELETE_WEAVE)
+            return Trouble("kubernetes-weave-running", text, advice=advice, command=_DELETE_WEAVE)
     return None
 
 
@@ -102,7 +105,7 @@ def _build_weave_trouble(devices: Sequence[str], files: Sequence[Path]) -> Troub
     commands += (f"ip link delete {name}" for name in devices)
     # Its rules would masquerade the clients of NodePorts. The host may use another backend.
     advice += " Then run `iptables -t nat -F WEAVE` there, or reboot the node."
-    return Trouble("kubernetes-weave-leftovers", text, "", advice, " && ".join(commands))
+    return Trouble("kubernetes-weave-leftovers", text, advice=advice, command=" && ".join(commands))
 
 
 def find_plugin_troubles(pod_dir: Path) -> Iterator[Trouble]:

@@ -107,7 +107,14 @@ class Leftovers(Value):
         # Pods start on meshnet as soon as the configuration has gone.
         commands += (shlex.join(["rm", "-f", str(path)]) for path in self.files)
         command, lasts_s = " && ".join(commands), 0.0 if self.pod_ranges else _ADDRESS_GRACE_S
-        return Trouble("kubernetes-cni-leftovers", text, self.name, advice, command, lasts_s)
+        return Trouble(
+            "kubernetes-cni-leftovers",
+            text,
+            about=self.name,
+            advice=advice,
+            command=command,
+            lasts_s=lasts_s,
+        )
 
 
 def find_leftovers(

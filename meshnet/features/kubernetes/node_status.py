@@ -143,7 +143,7 @@ def _read_warnings(path: Path) -> list[Trouble]:
         for row in json.loads(parse_record_file(read_file(path) or b"")):
             match row:
                 case [str(id_), str(text), str(about), float(lasts_s) | int(lasts_s)]:
-                    troubles.append(Trouble(id_, text, about, lasts_s=lasts_s))
+                    troubles.append(Trouble(id_, text, about=about, lasts_s=lasts_s))
     return troubles
 
 

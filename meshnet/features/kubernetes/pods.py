@@ -88,7 +88,9 @@ class UnattachedPods:
             shlex.join(["kubectl", "-n", namespace, "delete", "pod", *(key[1] for key in keys)])
             for namespace, keys in groupby(named, lambda key: key[0])
         )
-        yield Trouble("kubernetes-pods-unattached", text, "", advice, " && ".join(commands))
+        yield Trouble(
+            "kubernetes-pods-unattached", text, advice=advice, command=" && ".join(commands)
+        )
 
 
 def describe_pod(entry: Entry, pod: KubernetesPod) -> Entry:

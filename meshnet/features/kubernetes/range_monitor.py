@@ -108,4 +108,10 @@ class RangeMonitor:
         if self._error:
             text = f"cannot check the pod range: {self._error}"
             advice = "Correct that object, or apply the manifest again to restore the permissions."
-            yield Trouble("kubernetes-request-failed", text, "ranges", advice, "", ERROR_DELAY_S)
+            yield Trouble(
+                "kubernetes-request-failed",
+                text,
+                about="ranges",
+                advice=advice,
+                lasts_s=ERROR_DELAY_S,
+            )

@@ -248,23 +248,32 @@ class Router:
             yield Trouble("route-unavailable", text, lasts_s=_TROUBLE_GRACE_S)
         for prefix, reason in self.client.failovers.items():
             text = f"the route to {prefix} has failed over to {reason}"
-            remedy = "Repair the preferred gateway.", "meshnet route ls"
-            yield Trouble("route-failover", text, str(prefix), *remedy)
+            advice = "Repair the preferred gateway."
+            command = "meshnet route ls"
+            yield Trouble("route-failover", text, about=str(prefix), advice=advice, command=command)
         for prefix, shadow in self.client.shadows.items():
             text = f"the route to {prefix} is shadowed: {shadow}"
             advice = "Give that network another subnet; for Docker, set default-address-pools."
-            yield Trouble("route-shadowed", text, str(prefix), advice)
+            yield Trouble("route-shadowed", text, about=str(prefix), advice=advice)
         for prefix, status in self.client.statuses.items():
             # A bridge that covers the whole prefix has the trouble above.
             if status.state == "unavailable" and prefix not in self.client.excluded:
                 text = f"the route to {status.prefix} is {status.detail}"
-                remedy = "Repair one of its gateways, or remove the route.", "meshnet route ls"
-                yield Trouble("route-unavailable", text, status.prefix, *remedy, _TROUBLE_GRACE_S)
+                yield Trouble(
+                    "route-unavailable",
+                    text,
+                    about=status.prefix,
+                    advice="Repair one of its gateways, or remove the route.",
+                    command="meshnet route ls",
+                    lasts_s=_TROUBLE_GRACE_S,
+                )
         for prefix in (r.prefix for r in self._list_assigned() if not self._may_forward(r)):
             text = f"the route to {prefix} names this host as a gateway, but it has not consented"
             advice = f"Add --forward-routes {prefix} to this node's options, "
             advice += "or add the route again without this gateway."
-            yield Trouble("gateway-unusable", text, str(prefix), advice, "", _TROUBLE_GRACE_S)
+            yield Trouble(
+                "gateway-unusable", text, about=str(prefix), advice=advice, lasts_s=_TROUBLE_GRACE_S
+            )
         for prefix, path in self._paths.items():
             if self._filters and self._filters.dropping_rules.get(prefix):
                 advice = f"Let the firewall forward from {self._mesh.interface} to {prefix}."
@@ -273,4 +282,6 @@ class Router:
             else:
                 continue
             text = f"this gateway of {prefix} {path.error or path.note}"
-            yield Trouble("gateway-unusable", text, str(prefix), advice, "", _TROUBLE_GRACE_S)
+            yield Trouble(
+                "gateway-unusable", text, about=str(prefix), advice=advice, lasts_s=_TROUBLE_GRACE_S
+            )

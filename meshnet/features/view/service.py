@@ -68,13 +68,15 @@ class ViewService:
         if not host:
             text = "the live view is not served: this host has no overlay address"
             advice = "Start the node with --address auto, or with --view HOST:PORT."
-            self._trouble = Trouble("view-not-listening", text, "", advice, "", _ADDRESS_GRACE_S)
+            self._trouble = Trouble(
+                "view-not-listening", text, advice=advice, lasts_s=_ADDRESS_GRACE_S
+            )
             return None
         try:
             return listen_tcp(host, self._port, VIEW.option)
         except ListenError as error:
             text = f"the live view is not served: {error}"
-            self._trouble = Trouble("view-not-listening", text, "", "The node keeps retrying.")
+            self._trouble = Trouble("view-not-listening", text, advice="The node keeps retrying.")
             return None
 
     def _get_public_address(self, listener: socket.socket) -> tuple[str, int]:

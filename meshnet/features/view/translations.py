@@ -203,4 +203,5 @@ def _describe_error(error: OSError) -> Trouble:
     if isinstance(error, PermissionError):
         advice = "Give the node CAP_NET_ADMIN; in a container, pass --cap-add NET_ADMIN."
         return Trouble("conntrack-unread", text, advice=advice)
-    return Trouble("conntrack-unread", text, "", *kernel.CTNETLINK.remedy)
+    advice, command = kernel.CTNETLINK.remedy
+    return Trouble("conntrack-unread", text, advice=advice, command=command)

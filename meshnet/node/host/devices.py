@@ -330,10 +330,9 @@ def _find_drift(
         yield Trouble(
             "off-bridge",
             f"{tap.name} was removed from the bridge {device.name}, its only path to other hosts",
-            "",
-            "Re-attach it, and configure this host's network manager to ignore it.",
-            f"ip link set {tap.name} master {device.name}",
-            _DRIFT_GRACE_S,
+            advice="Re-attach it, and configure this host's network manager to ignore it.",
+            command=f"ip link set {tap.name} master {device.name}",
+            lasts_s=_DRIFT_GRACE_S,
         )
     if not device.is_up:
         return  # `device-down` covers this, and the addresses are restored once it is up.
@@ -345,7 +344,14 @@ def _find_drift(
         if (bridge := _find_bridge_of(device)) is not None:
             advice = f"Add it to {bridge.name}, as an address does not work on a bridge port."
         command = f"ip address add {address} dev {(bridge or device).name}"
-        yield Trouble("address-gone", text, str(address.ip), advice, command, _DRIFT_GRACE_S)
+        yield Trouble(
+            "address-gone",
+            text,
+            about=str(address.ip),
+            advice=advice,
+            command=command,
+            lasts_s=_DRIFT_GRACE_S,
+        )
 
 
 def _find_bridge_of(device: Link) -> Link | None:

@@ -58,4 +58,6 @@ def _build_trouble(version: int, limit: int) -> Trouble:
     sysctl, suggested = f"net.ipv{version}.neigh.default", max(MIN_SUGGESTED_LIMIT, 4 * limit)
     # Above gc_thresh2, the kernel evicts entries that are only 5 s old.
     command = f"sysctl -w {sysctl}.gc_thresh2={suggested // 2} {sysctl}.gc_thresh3={suggested}"
-    return Trouble("neighbour-table-full", text, f"IPv{version}", _ADVICE, command)
+    return Trouble(
+        "neighbour-table-full", text, about=f"IPv{version}", advice=_ADVICE, command=command
+    )

@@ -248,7 +248,16 @@ def build_capture_troubles(captures: Iterable[Capture], failure: str) -> list[Tr
         text += f"; {failure}" if failure else ""
         command = " && ".join(dict.fromkeys(commands))
         about = " ".join(networks)
-        troubles.append(Trouble("policy-rule", text, about, advice, command, _CAPTURE_GRACE_S))
+        troubles.append(
+            Trouble(
+                "policy-rule",
+                text,
+                about=about,
+                advice=advice,
+                command=command,
+                lasts_s=_CAPTURE_GRACE_S,
+            )
+        )
     return troubles
 
 

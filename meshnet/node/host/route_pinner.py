@@ -218,10 +218,10 @@ class RoutePinner:
                     "endpoint-shadowed",
                     f"this host cannot reach the overlay endpoint at {each.address}, because "
                     f"{each} on the underlay",
-                    str(each.address),
-                    "Give the endpoint another address. If this host does not need the address on "
-                    "the underlay, route it via the overlay.",
-                    f"ip route replace {each.address} dev {shlex.quote(device)}",
+                    about=str(each.address),
+                    advice="Give the endpoint another address. If this host does not need the "
+                    "address on the underlay, route it via the overlay.",
+                    command=f"ip route replace {each.address} dev {shlex.quote(device)}",
                 )
 
     def _build_overlap_trouble(self, network: Network, inside: Sequence[Dependency]) -> Trouble:
@@ -235,7 +235,7 @@ class RoutePinner:
         return Trouble(
             "range-overlap",
             f"the overlay network {network} overlaps the underlay: {listed}{more}; {outcome}",
-            str(network),
-            "Move the mesh to another range, or add a route for the underlay network that contains "
-            "these addresses.",
+            about=str(network),
+            advice="Move the mesh to another range, or add a route for the underlay network that "
+            "contains these addresses.",
         )

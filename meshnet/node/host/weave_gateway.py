@@ -26,7 +26,7 @@ async def watch_gateways(mesh: Mesh) -> NoReturn:
         if is_gateway and (others := [peer.nickname for peer in mesh.peers(**_TAGS)]):
             text = f"layer-2 loop: Weave Net runs beside this node, and on {join_names(others)}"
             advice = f"Stop Weave Net or the node on all but one of these hosts; see {weave.GUIDE}."
-            yield Trouble("weave-gateways", text, "", advice)
+            yield Trouble("weave-gateways", text, advice=advice)
 
     mesh.troubles.follow("node.weave", find_troubles)
     while True:

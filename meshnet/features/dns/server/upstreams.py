@@ -119,7 +119,7 @@ class Upstreams:
             text = f"the upstream DNS server {server} forwards queries back here, and is excluded"
             advice = "Make it forward only mesh names here, or choose another with --dns-upstream."
             advice = "Choose another with `meshnet dns forward`." if self._domain else advice
-            yield Trouble("dns-loop", text, server, advice)
+            yield Trouble("dns-loop", text, about=server, advice=advice)
         is_recent = now - self._unanswered_at < TROUBLE_EXPIRY_S
         if self._unanswered >= FAILURE_THRESHOLD and is_recent and not looping:
             yield self._describe_outage()
@@ -133,7 +133,9 @@ class Upstreams:
         if domain:
             names = f"the names in {domain}"
             advice = "Check `meshnet dns forwards`, and the route to the servers."
-        return Trouble("dns-no-upstream", f"{names} do not resolve: {reason}", domain, advice)
+        return Trouble(
+            "dns-no-upstream", f"{names} do not resolve: {reason}", about=domain, advice=advice
+        )
 
 
 def _format_server(server: Server) -> str:

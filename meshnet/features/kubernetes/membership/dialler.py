@@ -103,7 +103,11 @@ class Dialler:
                     f"Check its meshnet pod, and that port {self._port} is open for TCP and UDP."
                 )
                 yield Trouble(
-                    "kubernetes-node-missing", text, address, advice, "", MISSING_TROUBLE_DELAY_S
+                    "kubernetes-node-missing",
+                    text,
+                    about=address,
+                    advice=advice,
+                    lasts_s=MISSING_TROUBLE_DELAY_S,
                 )
 
     async def run(self) -> NoReturn:

@@ -179,29 +179,33 @@ class KeyRotator:
         if self._request_error:
             text = f"cannot synchronise {name}, so the key cannot change: {self._request_error}"
             advice = "Apply the manifest again. The nodes restore their key into an empty Secret."
-            yield Trouble("kubernetes-secret-unavailable", text, "", advice, "", TROUBLE_DELAY_S)
+            yield Trouble(
+                "kubernetes-secret-unavailable", text, advice=advice, lasts_s=TROUBLE_DELAY_S
+            )
             return
         if plan.error:
             advice = "Correct the Secret. The nodes keep their current key until then."
             yield Trouble(
-                "kubernetes-secret-invalid", f"{name} is invalid: {plan.error}", "", advice
+                "kubernetes-secret-invalid", f"{name} is invalid: {plan.error}", advice=advice
             )
         elif unknown := sorted(plan.data.keys() - set(FIELDS)):
             text = f"{name} has unknown fields: {', '.join(unknown[:_MAX_NAMED])}"
             advice = "Name the field key or password, or remove it."
-            yield Trouble("kubernetes-secret-invalid", text, "", advice)
+            yield Trouble("kubernetes-secret-invalid", text, advice=advice)
         if plan.keyring is not None and (warnings := check_passwords([plan.keyring.target])):
             advice = "Correct the password, unless all hosts use it in exactly this form."
-            yield Trouble("password-doubt", "; ".join(warnings), "", advice)
+            yield Trouble("password-doubt", "; ".join(warnings), advice=advice)
         if plan.is_pending and (laggards := self._tracker.list_laggards(clock.now())):
             text = f"the key rotation waits for the Nodes {_format_nodes(laggards)}"
             advice = "Check that their meshnet pods run and can reach the API server."
-            yield Trouble("kubernetes-key-rotation-stalled", text, "", advice, "", TROUBLE_DELAY_S)
+            yield Trouble(
+                "kubernetes-key-rotation-stalled", text, advice=advice, lasts_s=TROUBLE_DELAY_S
+            )
         if self._store.snapshot.keyring.is_paused:
             text = "the key rotation is paused, so the old key is still accepted"
             advice = f"Remove the field {PAUSE_AFTER} from {name}."
             delay_s = PAUSE_TROUBLE_DELAY_S
-            yield Trouble("kubernetes-key-rotation-paused", text, "", advice, "", delay_s)
+            yield Trouble("kubernetes-key-rotation-paused", text, advice=advice, lasts_s=delay_s)
         if self._store.snapshot.dissents:
             yield from self._find_dissent_troubles(name)
 
@@ -210,12 +214,14 @@ class KeyRotator:
         if not self._store.snapshot.keyring.is_automatic:
             text += f", as {secret_name} specifies another"
             advice = "Remove the variable, or the field key or password of that Secret."
-            yield Trouble("kubernetes-password-unused", text, "", advice, "", TROUBLE_DELAY_S)
+            yield Trouble(
+                "kubernetes-password-unused", text, advice=advice, lasts_s=TROUBLE_DELAY_S
+            )
         elif consenters := self._tracker.list_consenters(clock.now()):
             text += f" until the Nodes {_format_nodes(consenters)} have it too"
             advice = "Complete the rollout, or restart the meshnet pods on those Nodes."
             delay_s = ROLLOUT_TROUBLE_DELAY_S
-            yield Trouble("kubernetes-password-unused", text, "", advice, "", delay_s)
+            yield Trouble("kubernetes-password-unused", text, advice=advice, lasts_s=delay_s)
 
 
 def _format_nodes(members: Iterable[Member]) -> str:

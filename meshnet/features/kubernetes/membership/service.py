@@ -164,7 +164,7 @@ class MembershipService:
         if self._request_error:
             text = f"cannot identify the cluster, so no peer is removed: {self._request_error}"
             advice = "Apply the manifest again, to restore the add-on's permissions."
-            yield Trouble("kubernetes-request-failed", text, "", advice, "", TROUBLE_DELAY_S)
+            yield Trouble("kubernetes-request-failed", text, advice=advice, lasts_s=TROUBLE_DELAY_S)
         if self._publish_error:
             text = f"this Node's membership record is outdated: {self._publish_error}"
             yield Trouble("forged-version", text)
@@ -173,7 +173,7 @@ class MembershipService:
             yield from self._rotator.find_troubles()
         if self._store is not None and self._store.error:
             advice = "Free space on the disk of --state-dir, or replace it."
-            yield Trouble("disk", self._store.error, "", advice)
+            yield Trouble("disk", self._store.error, advice=advice)
 
 
 class Reclaimer:

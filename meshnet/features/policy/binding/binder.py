@@ -137,12 +137,14 @@ class Binder:
             text = "any member can use any address, through a container that matches "
             text += f"{join_names(loose)} in {UNGUARDED}"
             advice = "Add host=NAME to each of those selectors."
-            yield Trouble("policy-binding-incomplete", text, "", advice)
+            yield Trouble("policy-binding-incomplete", text, advice=advice)
         for host, id_ in {host: id_ for (host, _), id_ in self._without_mac.items()}.items():
             text = f"any member can use the addresses of {id_} on {nicknames.get(host, host.short)}"
             text += ", whose record has no MAC address"
             advice = "Publish the endpoint with the MAC address that it sends from."
-            yield Trouble("policy-binding-incomplete", text, str(host), advice, "", _GRACE_S)
+            yield Trouble(
+                "policy-binding-incomplete", text, about=str(host), advice=advice, lasts_s=_GRACE_S
+            )
 
     def _enforces(self, records: Mapping[str, bytes]) -> bool:
         if records != self._records:
@@ -209,4 +211,4 @@ def _describe_disputes(holders: Holders, name: Callable[[PeerName], str]) -> Ite
             text += f"only from {name(holder)}" if holder else "from none of them"
         advice = "Find both endpoints with `meshnet ps`, and give the later one another address."
         about = " ".join(sorted(map(str, claimants)))
-        yield Trouble("policy-address-disputed", text, about, advice, "", _GRACE_S)
+        yield Trouble("policy-address-disputed", text, about=about, advice=advice, lasts_s=_GRACE_S)

@@ -134,7 +134,13 @@ class Declarer:
             if plan.candidate is not None:
                 text = f"cannot write the service {id_} that labels declare: {reason_of(error)}"
                 advice = "Remove the cause. The node keeps retrying."
-                trouble = Trouble("service-not-declared", text, id_.key, advice, "", _ERROR_GRACE_S)
+                trouble = Trouble(
+                    "service-not-declared",
+                    text,
+                    about=id_.key,
+                    advice=advice,
+                    lasts_s=_ERROR_GRACE_S,
+                )
                 self._troubles[id_] = trouble
 
     async def _create(self, id_: ServiceId, own: Candidate, former_vip: Address | None) -> None:
@@ -177,7 +183,11 @@ class Declarer:
                 text += "its own ports, and the other options are those of the latter"
                 advice = "Give all its containers the same labels, or different service names."
                 self._troubles[id_] = Trouble(
-                    "service-labels-conflict", text, id_.key, advice, "", _CONFLICT_GRACE_S
+                    "service-labels-conflict",
+                    text,
+                    about=id_.key,
+                    advice=advice,
+                    lasts_s=_CONFLICT_GRACE_S,
                 )
                 return
 

@@ -344,7 +344,9 @@ class LocalBackends:
         yield from self._declarer.troubles()
         if self._drains.error:
             text = f"a restart of the node would undo the latest drains: {self._drains.error}"
-            yield Trouble("disk", text, "drains", "Free space on the disk of --state-dir.")
+            yield Trouble(
+                "disk", text, about="drains", advice="Free space on the disk of --state-dir."
+            )
 
     def report(self) -> dict[str, object]:
         """Return the number of this host's memberships in each state, and of its running checks."""
@@ -478,7 +480,9 @@ class LocalBackends:
             if status.is_described:  # Until then, the container may lack its name.
                 text = f"container {container.name} declares no service: {error}"
                 advice = "Correct its labels, and create it again."
-                container.troubles.append(Trouble("service-labels-invalid", text, about, advice))
+                container.troubles.append(
+                    Trouble("service-labels-invalid", text, about=about, advice=advice)
+                )
         self._set_declaration(container, declaration)
         if declaration is None:
             return {}
@@ -488,7 +492,9 @@ class LocalBackends:
                 return {}
             text = f"the labels of {container.name} have no effect, as a command has created {id_}"
             advice = "Give the service the labels' options, or remove the service or the labels."
-            container.troubles.append(Trouble("service-name-taken", text, about, advice))
+            container.troubles.append(
+                Trouble("service-name-taken", text, about=about, advice=advice)
+            )
             return {}
         # The VIP is allocated from the container's subnet, which only its port reveals.
         is_deferred = status is _UNKNOWN and id_.key not in container.memberships
@@ -549,4 +555,4 @@ def _build_overflow_trouble(container: _Container, omitted: tuple[Membership, ..
     first = ServiceId.from_key(omitted[0].service)
     text = f"container {container.name} is not a backend of {first}{more}, as its record is full"
     advice = "Let fewer services select it, or give it fewer names. A service can have many ports."
-    return Trouble("service-record-full", text, container.entry.id, advice)
+    return Trouble("service-record-full", text, about=container.entry.id, advice=advice)

@@ -170,10 +170,17 @@ class Balancer:
         if self._obstacle is not None:
             reason, advice, command = self._obstacle
             text = f"this host cannot balance services, so its DNS gives their backends: {reason}"
-            yield Trouble("services-not-balanced", text, "", advice, command, _TROUBLE_GRACE_S)
+            yield Trouble(
+                "services-not-balanced",
+                text,
+                advice=advice,
+                command=command,
+                lasts_s=_TROUBLE_GRACE_S,
+            )
         if reason := self._cleaner.error:
             text = f"UDP flows stay with a service's former backends, as conntrack fails: {reason}"
-            yield Trouble("service-flows-stale", text, "", *kernel.CTNETLINK.remedy)
+            advice, command = kernel.CTNETLINK.remedy
+            yield Trouble("service-flows-stale", text, advice=advice, command=command)
         yield from self._conflicts.iter_troubles()
         yield from self._policy_troubles
 

@@ -110,12 +110,12 @@ class PortConflicts:
                 f"this host does not publish port {name} of the service {service}: {user} uses it"
             )
             advice = "Free the port, or publish the service on another port or host address."
-            yield Trouble("service-port-taken", text, f"{service} {name}", advice)
+            yield Trouble("service-port-taken", text, about=f"{service} {name}", advice=advice)
         for (service, port, *_), _, user in self._shadowed:
             name = f"{port.host_port}/{port.protocol}"
             text = f"{user} gets no clients on port {name}, which the service {service} had first"
             advice = "Move it to another port, or publish the service on another one."
-            yield Trouble("service-port-shadows", text, f"{service} {name}", advice)
+            yield Trouble("service-port-shadows", text, about=f"{service} {name}", advice=advice)
 
     def _find_containers(self, port: PublishedPort) -> dict[PortUser, str]:
         mapping = PortMapping(port.protocol, str(port.address or ""), port.host_port, port.port)
@@ -219,5 +219,7 @@ async def find_policy_troubles(
                 f"If port {number} is public, accept it from 0.0.0.0/0. Otherwise, "
                 "use --prefer-local, and send clients only to hosts that have a backend."
             )
-            troubles.append(Trouble("service-policy-refuses", text, f"{service} {name}", advice))
+            troubles.append(
+                Trouble("service-policy-refuses", text, about=f"{service} {name}", advice=advice)
+            )
     return troubles

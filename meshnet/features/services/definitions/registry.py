@@ -111,7 +111,7 @@ class Registry:
             yield from troubles
         if keys := self._index.unknown_keys:
             text = f"{len(keys)} records of services are ignored, such as {min(keys)!r}"
-            yield Trouble("service-not-understood", text, "", "Upgrade meshnet on this host.")
+            yield Trouble("service-not-understood", text, advice="Upgrade meshnet on this host.")
 
     async def put(
         self, id_: ServiceId, definition: Definition, address: Address | Network | None
@@ -365,22 +365,24 @@ class Registry:
             what = f"part of {', '.join(record.ignored)} in" if record else "all of"
             text = f"this host does not understand, and ignores, {what} the service {id_}"
             advice = "Upgrade meshnet on this host, or create the service again."
-            yield Trouble("service-not-understood", text, id_.key, advice)
+            yield Trouble("service-not-understood", text, about=id_.key, advice=advice)
         if record is None or service is None:
             return
         if lost := self._find_lost_ports(id_, record.definition):
             clashes = ", ".join(f"{_describe(port)} ({other})" for port, other in lost.items())
             text = f"the service {id_} does not get ports that another also publishes: {clashes}"
             advice = "Create one of the services again with another --publish."
-            yield Trouble("service-port-conflict", text, id_.key, advice)
+            yield Trouble("service-port-conflict", text, about=id_.key, advice=advice)
         if not service.vips:
             text = f"the service {id_} has lost its VIP to another user, and has no new one"
             advice = "Release addresses if the range is exhausted, or remove and recreate it."
-            yield Trouble("service-no-vip", text, id_.key, advice, "", _NO_VIP_GRACE_S)
+            yield Trouble(
+                "service-no-vip", text, about=id_.key, advice=advice, lasts_s=_NO_VIP_GRACE_S
+            )
         elif record.address is not None and record.address not in service.vips:
             text = f"the service {id_} has lost {record.address}, and now has {service.vips[0]}"
             advice = "To accept the new VIP, create the service again without --address."
-            yield Trouble("service-vip-replaced", text, id_.key, advice)
+            yield Trouble("service-vip-replaced", text, about=id_.key, advice=advice)
 
 
 def _describe(port: PublishedPort) -> str:
