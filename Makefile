@@ -85,9 +85,10 @@ format: ## Format the code and apply ruff's fixes
 	@.venv/bin/ruff format .
 	@.venv/bin/ruff check --fix .
 
-docs: ## Regenerate the generated pages in docs/, and build the manual's site in build/site
+docs: ## Regenerate the generated pages in docs/ and the Helm chart, and build the manual in build/site
 	@tools/bootstrap.sh test
 	@.venv/bin/python tools/doc_tables.py
+	@.venv/bin/python tools/helm_chart.py
 	@.venv/bin/python tools/manual/build.py build/site
 	@PYTHONPATH=tests .venv/bin/python tools/api_reference/build.py build/site/api
 	@echo 'meshnet: serve the manual with: python3 -m http.server --bind 127.0.0.1 --directory build/site'

@@ -12,7 +12,7 @@ import yaml
 
 from meshnet.features.kubernetes import manifest
 from meshnet.features.kubernetes.manifest_options import ContainerSettings, list_refused_settings
-from meshnet.features.kubernetes.pod_layout import METRICS_PORT
+from meshnet.settings.pod import METRICS_PORT
 from meshnet.version import __version__
 
 CHART = Path(__file__).parents[1] / "deploy/helm/meshnet"

@@ -6,6 +6,8 @@ import asyncio
 import os
 import time
 
+from attrs import fields_dict
+
 from meshnet.aio.config import MeshConfig, parse_advertise
 from meshnet.core.engine.config import EngineConfig
 from meshnet.ids import EPHEMERAL, Endpoint, PeerName
@@ -14,6 +16,8 @@ from meshnet.version import __version__
 from meshnet.wire.ciphers import preference_here
 from meshnet.wire.identity import SEED_BYTES, Identity, psk_of_open_network, psk_of_password
 from meshnet.wire.key_lifetime import KeyLifetime
+
+_CONVERTED_FIELDS = {"psk", "ciphers", "trusted_subnets"}
 
 
 class PskCache:
@@ -52,7 +56,12 @@ def build_engine_config(
     listen: tuple[str, int],
     capabilities: int = 0,
 ) -> EngineConfig:
-    """Build the engine's configuration for one start. Without ``state``, generate an identity."""
+    """Build the engine's configuration for one start. Without ``state``, generate an identity.
+
+    A field that `MeshConfig` has too is copied, unless it is one of `_CONVERTED_FIELDS`.
+    """
+    shared_names = fields_dict(MeshConfig).keys() & EngineConfig.__struct_fields__
+    copied = {name: getattr(config, name) for name in shared_names - _CONVERTED_FIELDS}
     absent_s = state.absent_s if state is not None else {}
     if config.ephemeral:
         capabilities |= EPHEMERAL
@@ -60,8 +69,6 @@ def build_engine_config(
         identity=Identity.of_seed(state.identity_seed if state else os.urandom(SEED_BYTES)),
         psk=psks[0],
         other_psks=psks[1:],
-        network=config.network,
-        nickname=config.nickname,
         incarnation=state.incarnation if state else _random_u64(),
         generation=state.generation if state else 0,
         counter_offset=getattr(state, "counter_offset", 0),  # Optional in a `StatePort`.
@@ -70,22 +77,13 @@ def build_engine_config(
         endpoints=compute_advertised(config, listen),
         overlay_mtu=config.mtu,
         ciphers=config.ciphers or preference_here(),
-        discovery=config.discovery,
         capabilities=capabilities,
         durable=state is not None,
         key_life=KeyLifetime(config.rekey_after_s),
-        conn_limit=config.conn_limit,
-        degree=config.degree,
-        relay_mbps=config.relay_mbps,
-        tcp_fallback=config.tcp_fallback,
-        force_tcp=config.force_tcp,
-        nat_traversal=config.nat_traversal,
-        multicast_snooping=config.multicast_snooping,
-        peer_lease_s=config.peer_lease_s,
-        ephemeral_lease_s=config.ephemeral_lease_s,
         absent_s={PeerName.parse(name): gone_s for name, gone_s in absent_s.items()},
         trusted_subnets=config.subnets(),
         version=__version__,
+        **copied,
     )
 
 

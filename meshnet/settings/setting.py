@@ -28,6 +28,13 @@ class Setting[T]:
 
     With ``is_live``, `meshnet reload` applies a new value, so code must read the setting on every
     use. Otherwise a change takes effect at the next restart.
+
+    ``config_field`` names the field of `MeshConfig` that receives the value. A flag whose name
+    starts with ``no-`` is negated.
+
+    On Kubernetes, the manifest refuses a setting that has a ``pod_refusal``, which states the
+    reason. ``pod_default`` is the default in the pod, as a variable spells it, and
+    ``pod_default_text`` replaces the default in the manifest's ``--help``.
     """
 
     def __init__(
@@ -44,6 +51,10 @@ class Setting[T]:
         default_text: str = "",
         is_secret: bool = False,
         is_live: bool = True,
+        config_field: str = "",
+        pod_refusal: str = "",
+        pod_default: str = "",
+        pod_default_text: str = "",
     ) -> None:
         self.name = name
         self.help = help
@@ -57,6 +68,10 @@ class Setting[T]:
         self.default_text = default_text
         self.is_secret = is_secret
         self.is_live = is_live
+        self.config_field = config_field
+        self.pod_refusal = pod_refusal
+        self.pod_default = pod_default
+        self.pod_default_text = pod_default_text
         self._default = default
 
     @property

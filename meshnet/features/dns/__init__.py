@@ -181,7 +181,13 @@ def _parse_upstreams(text: str) -> tuple[SocketSpec, ...]:
     return found
 
 
-NO_DNS = Setting("no-dns", False, "disable the DNS server on this host", is_live=False)
+NO_DNS = Setting(
+    "no-dns",
+    False,
+    "disable the DNS server on this host",
+    is_live=False,
+    pod_default_text="disabled unless a --dns-* option is set",
+)
 LISTEN: Setting[tuple[SocketSpec, ...]] = Setting(
     "dns-listen",
     (),

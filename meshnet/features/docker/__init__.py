@@ -28,7 +28,11 @@ DRIVER = "meshnet"
 NETWORK_ROUTE = "/v1/docker/network"
 
 DOCKER = Setting(
-    "docker", False, "serve the Docker plugin socket, for mesh networks", is_live=False
+    "docker",
+    False,
+    "serve the Docker plugin socket, for mesh networks",
+    is_live=False,
+    pod_refusal="the pod cannot reach Docker's plugin directory",
 )
 
 

@@ -185,6 +185,7 @@ RANGE: Setting[Network | Literal["auto"] | None] = Setting(
     metavar="CIDR",
     default_text="10.32.0.0/12, or another range if this host already uses addresses in it",
     is_live=False,
+    pod_default_text="the cluster's pod CIDR, else 10.32.0.0/12",
 )
 IPV6_RANGE: Setting[IPv6Network | None] = Setting(
     "ipalloc-ipv6-range",
@@ -195,6 +196,7 @@ IPV6_RANGE: Setting[IPv6Network | None] = Setting(
     metavar="CIDR",
     default_text="a unique local /64 without egress",
     is_live=False,
+    pod_default_text="the cluster's IPv6 pod CIDR, if it has one",
 )
 DEFAULT_SUBNET: Setting[Network | None] = Setting(
     "ipalloc-default-subnet",

@@ -21,7 +21,7 @@ from typing import Any, Literal
 
 from meshnet.errors import ConfigError
 from meshnet.feature import Feature, Lazy, LazyList, Metric, Node, Parts
-from meshnet.settings.pod import POD_DIR
+from meshnet.settings.pod import NOT_LOCKABLE, POD_DIR, SET_BY_POD
 from meshnet.settings.setting import Setting, Settings
 lazy from meshnet.features.kubernetes.api.config import parse_namespace_name
 lazy from meshnet.features.kubernetes.api.messages import list_resources
@@ -33,8 +33,6 @@ lazy from meshnet.features.kubernetes.service_watch import ServiceWatch as Servi
 lazy from meshnet.settings.core import OWNER, TOKENS
 
 SERVICE_ACCOUNT_DIR = Path("/var/run/secrets/kubernetes.io/serviceaccount")
-NOT_LOCKABLE = "the Kubernetes add-on does not support a locked mesh"
-"""Every Node can replace the add-on's Secret, so the cluster proves nothing about a host's key."""
 _EXTRA_MODULES = ("msgspec", "yaml")
 
 
@@ -50,6 +48,7 @@ NODE_NAME = Setting(
     metavar="NAME",
     default_text="off",
     is_live=False,
+    pod_refusal=SET_BY_POD,
 )
 API_SERVER = Setting(
     "api-server",
@@ -67,6 +66,7 @@ CREDENTIALS = Setting(
     metavar="DIR",
     default_text="the service account's",
     is_live=False,
+    pod_refusal="the pod uses its service account",
 )
 CNI_CONF_DIR = Setting(
     "cni-conf-dir",
@@ -74,6 +74,7 @@ CNI_CONF_DIR = Setting(
     "directory of a Kubernetes node's CNI configurations, which is checked for conflicts",
     metavar="DIR",
     is_live=False,
+    pod_refusal=SET_BY_POD,
 )
 NO_NETWORK_POLICY = Setting(
     "no-network-policy",

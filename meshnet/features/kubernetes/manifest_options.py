@@ -3,57 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from ipaddress import ip_address
 from typing import Any
 
+from meshnet.aio.config import is_loopback_host
 from meshnet.errors import ConfigError
 from meshnet.features import load
 from meshnet.features.ipam import RANGE
-from meshnet.features.kubernetes import FEATURE, NOT_LOCKABLE
-from meshnet.features.kubernetes.pod_layout import METRICS_PORT, STATUS_PORT
+from meshnet.features.kubernetes import FEATURE
 from meshnet.ids import split_host_port
 from meshnet.settings import core
 from meshnet.settings.command_line import parse_command_line, parse_early_options
 from meshnet.settings.conversion import merge_values, split_repeated
-from meshnet.settings.options import DEFAULT_BRIDGE, build_config
+from meshnet.settings.options import build_config
+from meshnet.settings.parsing import parse_listen_address
 from meshnet.settings.setting import Setting, Settings
 from meshnet.settings.sources import MergedSettings, collect_settings, read_sources
 from meshnet.values import Value
-
-_USE_SECRET = "the nodes generate a key; to use your own, put it into the Secret meshnet"
-_SET_BY_POD = "the pod sets it"
-_PER_HOST = "all hosts would get the same value"
-_REFUSED = {
-    "password": f"the manifest would contain it in plain text; {_USE_SECRET}",
-    "password-file": f"the pod cannot read this file; {_USE_SECRET}",
-    "key-file": f"the pod cannot read this file; {_USE_SECRET}",
-    "open": "the add-on always has a key",
-    "owner": NOT_LOCKABLE,
-    "token": NOT_LOCKABLE,
-    "token-file": NOT_LOCKABLE,
-    "config": "the pod cannot read this file; pass its settings as options",
-    "nickname": f"{_PER_HOST}; each peer has the name of its Node",
-    "advertise": f"{_PER_HOST}; peers use the addresses of the Nodes",
-    "address": f"{_PER_HOST}; each host allocates an address from --ipalloc-range",
-    "no-tap": "pods need the TAP device",
-    "docker": "the pod cannot reach Docker's plugin directory",
-    "state-dir": _SET_BY_POD,
-    "api": _SET_BY_POD,
-    "take-over": _SET_BY_POD,
-    "pod-dir": _SET_BY_POD,
-    "cni-conf-dir": _SET_BY_POD,
-    "kubernetes-node": _SET_BY_POD,
-    "kubernetes-credentials": "the pod uses its service account",
-}
-_POD_DEFAULTS = {
-    "bridge": DEFAULT_BRIDGE,
-    "ipalloc-range": "the cluster's pod CIDR, else 10.32.0.0/12",
-    "ipalloc-ipv6-range": "the cluster's IPv6 pod CIDR, if it has one",
-    "metrics": f":{METRICS_PORT}",
-    "no-dns": "disabled unless a --dns-* option is set",
-    "status-addr": f"127.0.0.1:{STATUS_PORT}",
-}
-_LISTEN_ADDRESSES = ("listen", "metrics", "status-addr", "view")
 
 
 class ContainerSettings(Value):
@@ -67,9 +32,9 @@ def list_node_settings() -> list[tuple[str, str]]:
     """Return the usage and the description of each node option that the manifest accepts."""
     rows = []
     for setting in collect_settings(load()):
-        if setting.name not in _REFUSED and setting is not core.PEERS:
+        if not setting.pod_refusal and setting is not core.PEERS:
             value = "" if setting.kind is bool else f" {setting.value_name}"
-            default = _POD_DEFAULTS.get(setting.name)
+            default = setting.pod_default_text or setting.pod_default
             text = f"{setting.help} (default: {default})" if default else setting.help_with_default
             rows.append((setting.option + value, text))
     return rows
@@ -77,7 +42,7 @@ def list_node_settings() -> list[tuple[str, str]]:
 
 def list_refused_settings() -> list[Setting[Any]]:
     """Return the node settings that the manifest refuses."""
-    return [setting for setting in collect_settings(load()) if setting.name in _REFUSED]
+    return [setting for setting in collect_settings(load()) if setting.pod_refusal]
 
 
 def convert_node_options(arguments: Sequence[str]) -> ContainerSettings:
@@ -90,14 +55,15 @@ def convert_node_options(arguments: Sequence[str]) -> ContainerSettings:
                 "image and here, and name the module"
             )
     table = collect_settings(load(features))
-    values = merge_values(parse_command_line(arguments, table))
+    pairs = parse_command_line(arguments, table)
+    values = merge_values(pairs)
     if values.get(core.ADDRESS.name) == ("auto",):
         del values[core.ADDRESS.name]  # This is the pod's default.
     if values.get(RANGE.name) == "":
         raise ConfigError(f"{RANGE.option} is empty, but pods need addresses; omit it")
-    for name in values:
-        if name in _REFUSED:
-            raise ConfigError(f"--{name} cannot be used in the manifest: {_REFUSED[name]}")
+    for setting, _ in pairs:
+        if setting.name in values and (reason := setting.pod_refusal):
+            raise ConfigError(f"{setting.option} cannot be used in the manifest: {reason}")
     settings = _validate(arguments)
     _check_listen_addresses(settings)
     variables: dict[str, str] = {}
@@ -137,10 +103,11 @@ def _format_variable(setting: Setting[Any], texts: list[str]) -> str:
 def _check_listen_addresses(settings: Settings) -> None:
     """Raise ConfigError for a listen address that only one host has, or that exposes the report."""
     for setting in settings.table:
-        if setting.name not in _LISTEN_ADDRESSES or not (address := settings[setting]):
+        is_listener = setting is core.LISTEN or setting.parse is parse_listen_address
+        if not is_listener or not (address := settings[setting]):
             continue
         host = split_host_port(address, 0)[0] if setting is core.LISTEN else address[0]
-        if _is_loopback(host):
+        if is_loopback_host(host):
             if setting is core.LISTEN:
                 raise ConfigError(f"--listen {address}: other hosts cannot reach it; use :PORT")
         elif setting.name == "status-addr":
@@ -149,10 +116,3 @@ def _check_listen_addresses(settings: Settings) -> None:
             )
         elif host not in ("", "0.0.0.0", "::"):
             raise ConfigError(f"{setting.option}: not every host has the address {host}; use :PORT")
-
-
-def _is_loopback(host: str) -> bool:
-    try:
-        return ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"

@@ -1,4 +1,4 @@
-"""The paths, ports and time limits on which the manifests and the pods' programs agree."""
+"""The paths and time limits on which the manifests and the pods' programs agree."""
 
 from __future__ import annotations
 
@@ -12,10 +12,6 @@ READY_FILE = Path("/run/meshnet-ready")
 """The file that the probes test. It is on no volume, so a restarted container starts unready."""
 HOST_RUN_DIR = Path("/host/run")
 """Holds the host's /run/systemd and /run/dbus. In /run, the node would take them for its own."""
-
-# Weave Net's TCP ports for its metrics and its local API, which clusters already set aside.
-METRICS_PORT = 6782
-STATUS_PORT = 6784
 
 GRACE_PERIOD_S = 30
 """The time from SIGTERM until the kubelet kills a container."""

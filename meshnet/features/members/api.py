@@ -13,13 +13,14 @@ from meshnet.feature import Node
 from meshnet.features.dns import ACCEPT_DOMAINS
 from meshnet.features.firewall import ACCEPT_ROUTES
 from meshnet.features.ipam import DEFAULT_RANGES, RANGE, service_of
-from meshnet.features.kubernetes import NODE_NAME, NOT_LOCKABLE
+from meshnet.features.kubernetes import NODE_NAME
 from meshnet.features.members import TIMEOUT_S
 from meshnet.http.messages import BAD_REQUEST, CONFLICT, FORBIDDEN, NOT_FOUND, Refused, Request
 from meshnet.http.server import extend_timeout
 from meshnet.ids import PeerName, join_host_port, split_host_port
 from meshnet.settings.core import ADDRESS
 from meshnet.settings.parsing import AUTO
+from meshnet.settings.pod import NOT_LOCKABLE
 from meshnet.values import Value
 from meshnet.wire.identity import Identity
 from meshnet.wire.tokens import parse_token

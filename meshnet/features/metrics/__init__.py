@@ -13,6 +13,7 @@ from contextlib import asynccontextmanager
 from meshnet.feature import Feature, Node, Parts
 from meshnet.features import status
 from meshnet.settings.parsing import parse_listen_address
+from meshnet.settings.pod import METRICS_PORT
 from meshnet.settings.setting import Setting
 lazy from meshnet.features.metrics.exposition import build_metrics_routes
 
@@ -24,6 +25,7 @@ ADDRESS: Setting[tuple[str, int] | None] = Setting(
     metavar="[HOST]:PORT",
     default_text="off",
     is_live=False,
+    pod_default=f":{METRICS_PORT}",
 )
 
 _log = logging.getLogger("meshnet")

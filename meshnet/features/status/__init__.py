@@ -17,6 +17,7 @@ from meshnet.feature import Feature, Node, Parts
 from meshnet.http.messages import Answer, Request, Routes
 from meshnet.ids import split_host_port
 from meshnet.settings.parsing import parse_listen_address
+from meshnet.settings.pod import STATUS_PORT
 from meshnet.settings.setting import Setting
 lazy from meshnet.aio.mesh import Mesh
 lazy from meshnet.features.status.pages import build_status_routes
@@ -30,6 +31,7 @@ ADDRESS: Setting[tuple[str, int] | None] = Setting(
     metavar="[HOST]:PORT",
     default_text="off",
     is_live=False,
+    pod_default=f"127.0.0.1:{STATUS_PORT}",
 )
 
 _log = logging.getLogger("meshnet")

@@ -5,7 +5,8 @@ from __future__ import annotations
 from meshnet.features.fastpath import needs_bridge
 from meshnet.linux.bridge import is_node_device
 from meshnet.linux.links import find_link
-from meshnet.settings.options import DEFAULT_BRIDGE, NodeConfig
+from meshnet.settings.core import DEFAULT_BRIDGE
+from meshnet.settings.options import NodeConfig
 
 
 def select_bridge(config: NodeConfig) -> str | None:

@@ -8,10 +8,9 @@ from typing import Any
 from meshnet.errors import ConfigError
 from meshnet.features import dns, fastpath, ipam, load, metrics, status
 from meshnet.features.kubernetes import NO_NETWORK_POLICY, NODE_NAME
-from meshnet.features.kubernetes.pod_layout import METRICS_PORT, STATUS_PORT
 from meshnet.settings import core
-from meshnet.settings.options import DEFAULT_BRIDGE, NodeConfig, build_config
-from meshnet.settings.parsing import AUTO
+from meshnet.settings.options import NodeConfig, build_config
+from meshnet.settings.pod import METRICS_PORT
 from meshnet.settings.setting import Setting
 from meshnet.settings.sources import COMMAND_LINE, MergedSettings, read_sources
 from meshnet.values import Value
@@ -73,13 +72,8 @@ def build_environment(arguments: Sequence[str], variables: Mapping[str, str]) ->
 def _choose_defaults(given: MergedSettings) -> dict[Setting[Any], str]:
     """Return the defaults that differ from those of a node outside Kubernetes."""
     settings = given.settings()
-    defaults: dict[Setting[Any], str] = {
-        core.NICKNAME: settings[NODE_NAME],
-        core.ADDRESS: AUTO,
-        core.BRIDGE: DEFAULT_BRIDGE,
-        metrics.ADDRESS: f":{METRICS_PORT}",
-        status.ADDRESS: f"127.0.0.1:{STATUS_PORT}",
-    }
+    defaults = {each: each.pod_default for each in given.table if each.pod_default}
+    defaults[core.NICKNAME] = settings[NODE_NAME]
     # Pods use the cluster's DNS, and a node-local cache may need port 53.
     if not any(setting.name in given.given for setting in dns.FEATURE.settings):
         defaults[dns.NO_DNS] = "1"
