@@ -81,7 +81,7 @@ class RandomSubset(Plumtree):
             names = sorted(self._neighbours)
             chosen = self.draw.sample(names, min(self.fan_out, len(names)))
             self._chosen = (*update, frozenset(chosen))
-        neighbour.eager = neighbour.peer in self._chosen[2]
+        neighbour.push.eager = neighbour.peer in self._chosen[2]
         super().relay(neighbour, key, now)
 
 

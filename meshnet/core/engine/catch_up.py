@@ -76,7 +76,7 @@ class CatchUp:
             if neighbour not in self._walk_deadlines:
                 self._walk_deadlines[neighbour] = now + FETCH_TIME_SLICE_S
                 self._gossip.start_walk(neighbour)
-        walking = (neighbour for neighbour in self._gossip.neighbours if neighbour.walk)
+        walking = (each for each in self._gossip.neighbours if each.walk.unvisited)
         return all(now >= self._walk_deadlines[neighbour] for neighbour in walking)
 
     def _is_in_sync(self, peer: PeerName) -> bool:

@@ -77,7 +77,7 @@ class SyncContext:
         """
         for neighbour in self.neighbours.values():
             if neighbour.peer != excluded:
-                neighbour.start_walk()
+                neighbour.walk.start()
 
     def ignore(self, sender: Neighbour, reason: DropReason, text: str) -> None:
         """Emit an event for rejected gossip content that ``sender`` relayed."""

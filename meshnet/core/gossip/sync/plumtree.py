@@ -88,7 +88,7 @@ class Plumtree:
 
     def relay(self, neighbour: Neighbour, key: FragmentId, now: float) -> None:
         """Relay a gossip update: push it to an eager neighbour, announce it later to a lazy one."""
-        if neighbour.eager:
+        if neighbour.push.eager:
             neighbour.due[key] = None
         else:
             self._announce(neighbour, key, now)
@@ -110,23 +110,22 @@ class Plumtree:
             between.append(neighbour.peer)
 
     def _announce(self, neighbour: Neighbour, key: FragmentId, now: float) -> None:
-        neighbour.unannounced[key] = None
+        neighbour.push.unannounced[key] = None
         if self._announce_at is None:
             self._announce_at = now + self._announce_delay_s + self._estimate_response_s(now)
 
     def handle_duplicate(self, neighbour: Neighbour, writer: PeerName, now: float) -> None:
         """Stop eager gossip push on a link that delivered a duplicate, if enough others remain."""
         # A writer that is a neighbour also sends directly, so the duplicate proves nothing.
-        if writer in self._neighbours or not neighbour.eager:
+        if writer in self._neighbours or not neighbour.push.eager:
             return
         if self._eager_count > self._get_min_eager(now):
-            neighbour.eager = False
-            neighbour.feed_due = True
+            neighbour.push.set_eager(False)
 
     def handle_idle(self, neighbour: Neighbour, now: float) -> None:
         """Enable eager gossip push to an idle neighbour if there are too few eager links."""
-        if not neighbour.eager and self._eager_count < self._get_min_eager(now):
-            neighbour.eager = neighbour.feed_due = True
+        if not neighbour.push.eager and self._eager_count < self._get_min_eager(now):
+            neighbour.push.set_eager(True)
 
     def receive_have(self, neighbour: Neighbour, have: Have, now: float) -> None:
         """Process a gossip HAVE announcement, and start a timer for missing state fragments."""
@@ -135,16 +134,15 @@ class Plumtree:
             stored = self._replica.get(*key) if key is not None else None
             if key is not None and stored is not None and stored.head.sequence >= sequence:
                 if stored.head.sequence == sequence:
-                    neighbour.unannounced.pop(key, None)
-                    neighbour.to_announce.pop(key, None)
-            elif len(neighbour.missing) + len(neighbour.to_want) < MAX_MISSING:
-                neighbour.missing.setdefault(short_id, (sequence, now))
+                    neighbour.push.cancel_announcement(key)
+            elif neighbour.push.stored_announcements < MAX_MISSING:
+                neighbour.push.missing.setdefault(short_id, (sequence, now))
                 if self._graft_at is None:
                     self._graft_at = now + GRAFT_TIMEOUT_S
 
     def receive_feed(self, neighbour: Neighbour, feed: Feed) -> None:
         """Apply a neighbour's choice of eager or lazy gossip, and queue the state it requests."""
-        neighbour.eager = feed.eager
+        neighbour.push.eager = feed.eager
         for short_id in feed.short_ids:
             key = self._replica.find_by_short_id(short_id)
             if key is not None:
@@ -159,8 +157,8 @@ class Plumtree:
         if self._announce_at is not None and now >= self._announce_at:
             self._announce_at = None
             for neighbour in self._neighbours.values():
-                neighbour.to_announce.update(neighbour.unannounced)
-                neighbour.unannounced.clear()
+                neighbour.push.to_announce.update(neighbour.push.unannounced)
+                neighbour.push.unannounced.clear()
             may_have_output = True
         if self._graft_at is not None and now >= self._graft_at:
             self._graft_at = None
@@ -173,7 +171,7 @@ class Plumtree:
 
     @property
     def _eager_count(self) -> int:
-        return sum(neighbour.eager for neighbour in self._neighbours.values())
+        return sum(neighbour.push.eager for neighbour in self._neighbours.values())
 
     def _get_min_eager(self, now: float) -> int:
         return MIN_EAGER_WHILE_BATCHING if self.batcher.is_batching(now) else MIN_EAGER
@@ -182,17 +180,17 @@ class Plumtree:
         """Request each missing state fragment from just one neighbour that announced it."""
         timeout_s = GRAFT_TIMEOUT_S + self._estimate_response_s(now)
         for neighbour in self._neighbours.values():
-            for short_id, (sequence, since) in list(neighbour.missing.items()):
+            for short_id, (sequence, since) in list(neighbour.push.missing.items()):
                 key = self._replica.find_by_short_id(short_id)
                 stored = self._replica.get(*key) if key is not None else None
                 if stored is not None and stored.head.sequence >= sequence:
-                    del neighbour.missing[short_id]
+                    del neighbour.push.missing[short_id]
                 elif now >= since + timeout_s and short_id not in requested:
-                    del neighbour.missing[short_id]
+                    del neighbour.push.missing[short_id]
                     requested.add(short_id)
-                    neighbour.eager = neighbour.feed_due = True
-                    neighbour.to_want.append(short_id)
-            if neighbour.missing:
+                    neighbour.push.set_eager(True)
+                    neighbour.push.to_want.append(short_id)
+            if neighbour.push.missing:
                 self._graft_at = now + max(GRAFT_TIMEOUT_S, timeout_s / 4)
 
 

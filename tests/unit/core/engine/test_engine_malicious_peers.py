@@ -169,7 +169,7 @@ class Scenario:
         self.carol.send_message(MessageType.PING, b"12345678")
         assert len(self.carol.messages(MessageType.PONG)) == pongs + 1, "valid messages are served"
         for neighbour in engine.gossip.neighbours:
-            assert len(neighbour.missing) + len(neighbour.to_want) <= MAX_MISSING
+            assert len(neighbour.push.missing) + len(neighbour.push.to_want) <= MAX_MISSING
             lists = (
                 neighbour.requests,
                 neighbour.unread,

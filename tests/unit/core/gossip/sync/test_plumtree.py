@@ -123,7 +123,7 @@ def test_anti_entropy_repairs_a_push_that_the_writer_omitted() -> None:
     while net.step():
         pass
     for neighbour in net.nodes[B].neighbours:
-        neighbour.unannounced.clear()  # Simulate the loss of the announcement too.
+        neighbour.push.unannounced.clear()  # Simulate the loss of the announcement too.
     net.run()
     assert net.get_fragment(C, A) is None
     net.send_digests()
@@ -199,7 +199,7 @@ def test_duplicate_links_are_pruned_down_to_a_minimum() -> None:
         net.write(names[times % len(names)], ONE, b"key", b"%d" % times)
         net.run()
     eager = Counter(
-        sum(neighbour.eager for neighbour in node._neighbours.values())
+        sum(neighbour.push.eager for neighbour in node._neighbours.values())
         for node in net.nodes.values()
     )
     assert max(eager) < 14, f"of 14 links: {eager}"
@@ -224,7 +224,7 @@ def test_eager_links_shrink_during_batching_and_recover_afterwards(
     net.run()
 
     def eager(name: PeerName) -> int:
-        return sum(neighbour.eager for neighbour in net.nodes[name]._neighbours.values())
+        return sum(neighbour.push.eager for neighbour in net.nodes[name]._neighbours.values())
 
     monkeypatch.setattr(UpdateBatcher, "is_batching", lambda _news, _now: True)
     for times in range(20):
@@ -285,12 +285,12 @@ def test_number_of_stored_announcements_is_bounded() -> None:
             (b"%8d" % (batch * MAX_SHORT_IDS + n), 2**64 - 1) for n in range(MAX_SHORT_IDS)
         ]
         inject(net, A, B, _HAVE, pack_have(Have(tuple(short_ids))))
-    assert len(net.nodes[B]._neighbours[A].missing) == MAX_MISSING
+    assert len(net.nodes[B]._neighbours[A].push.missing) == MAX_MISSING
     net.run()
     feeds = [parse_feed(body) for *_, kind, body in net.sent if kind is _FEED]
     assert sum(len(feed.short_ids) for feed in feeds) == MAX_MISSING
     assert max(len(feed.short_ids) for feed in feeds) == MAX_SHORT_IDS
-    assert not net.nodes[B]._neighbours[A].missing
+    assert not net.nodes[B]._neighbours[A].push.missing
 
 
 def test_request_for_unknown_or_already_known_fragment_is_ignored() -> None:
@@ -335,8 +335,8 @@ def test_announcements_from_a_stalled_neighbour_use_bounded_memory() -> None:
             node.receive(A, _HAVE, pack_have(have), net.now)
         net.now += 2 * GRAFT_TIMEOUT_S
         node.handle_timer(net.now)
-        assert len(neighbour.missing) + len(neighbour.to_want) <= MAX_MISSING
-    assert len(neighbour.to_want) == MAX_MISSING
+        assert len(neighbour.push.missing) + len(neighbour.push.to_want) <= MAX_MISSING
+    assert len(neighbour.push.to_want) == MAX_MISSING
 
 
 def busy(now: float, count: int = len(WRITERS)) -> UpdateBatcher:
