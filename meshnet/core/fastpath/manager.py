@@ -155,6 +155,40 @@ class _Hold:
         return session.remote.host != self.at.host
 
 
+@attrs.define(eq=False, repr=False)
+class _Kernel:
+    """The parameters of this host's end of all tunnels."""
+
+    vni: int
+    port: int
+    can_seal: bool
+    any_port: bool
+    """True if the kernel can send to other ports than its own."""
+    bound_host: str
+
+    def find_mismatch(self, path: _Path, theirs: FastPathEnd) -> str:
+        """Return why the peer's VXLAN endpoint is incompatible with ours, or "" if compatible."""
+        if not theirs.port:
+            return "the peer has disabled its fast path"
+        if (theirs.esp is None) != (path.ours.key is None):
+            return "only one of the two peers requires encryption"
+        if theirs.vni != self.vni:
+            return f"VNI {theirs.vni} there, {self.vni} here"
+        if theirs.port != self.port and not self.any_port:
+            return (
+                f"the peer's kernel listens on UDP port {theirs.port}, but ours can send only to "
+                f"port {self.port} (--fastpath-port)"
+            )
+        return ""
+
+    def get_source(self, session: Session) -> str:
+        """Return the session's local address, which the peer expects, or "" for the route's."""
+        pinned = getattr(session.remote, "source_ip", "")  # See `aio.net.pktinfo.TaggedEndpoint`.
+        source = (pinned or self.bound_host).removeprefix("::ffff:")
+        # A VXLAN device without a lower device rejects a link-local source address.
+        return "" if source.startswith("fe80:") else source
+
+
 class FastPaths:
     """Manages the kernel fast paths to all peers.
 
@@ -175,20 +209,17 @@ class FastPaths:
         now: float,
         listen_host: str = "",
     ) -> None:
-        self._bound_host = "" if listen_host in ("0.0.0.0", "::") else listen_host
+        bound_host = "" if listen_host in ("0.0.0.0", "::") else listen_host
+        self._kernel = _Kernel(vni, port, can_seal, any_port, bound_host)
         self.flows = FlowTable()
         self.frames_offloaded = 0
         self._frames: list[bytes] = []
         self._our_name = our_name
-        self._sessions, self._transmitter = data_path.sessions, data_path.transmitter
+        self._sessions = data_path.sessions
+        self._transmitter = data_path.transmitter
         self._owners = data_path.switch.owners
-        self._vni = vni
-        self._port = port
-        self._can_seal = can_seal
-        self._any_port = any_port
         self._rng = rng
         self._overlay_mtu = data_path.switch.overlay_mtu
-        self._frame_bytes = max_frame_bytes(self._overlay_mtu)
         self._paths: dict[PeerName, _Path] = {}
         self._holds: dict[PeerName, _Hold] = {}
         self._unacknowledged: set[PeerName] = set()
@@ -200,7 +231,8 @@ class FastPaths:
         """Addresses used by several peers, whose traffic cannot be attributed to one of them."""
         self._changed_at: dict[tuple[PeerName, str], float] = {}
         self._events: deque[FastPathChanged] = deque()
-        self._offloaded_before = self._injected = 0
+        self._offloaded_when_idle = 0
+        """What ``frames_offloaded`` will be at the next poll if only heartbeats are sent."""
         self._failure = ""
         self._poll_at = self._now = now
         self._owners.changed = dict.fromkeys(self._owners)
@@ -230,7 +262,7 @@ class FastPaths:
 
     def frames_to_inject(self) -> list[bytes]:
         frames, self._frames = self._frames, []
-        self._injected += len(frames)
+        self._offloaded_when_idle += len(frames)
         return frames
 
     def fail(self, reason: str, now: float) -> None:
@@ -243,7 +275,8 @@ class FastPaths:
     def recover(self, now: float, *, can_seal: bool, any_port: bool) -> None:
         """Re-enable fast paths after a kernel error, once the kernel is ready and has no flows."""
         self._failure = ""
-        self._can_seal, self._any_port = can_seal, any_port
+        self._kernel.can_seal = can_seal
+        self._kernel.any_port = any_port
         self._poll_at = now
 
     def hand_over(self, now: float) -> tuple[HeldTunnel, ...]:
@@ -255,7 +288,8 @@ class FastPaths:
             can_hold = path.theirs is not None and path.theirs.can_hold
             if peer in self._holds or (can_hold and path.health.is_healthy):
                 self._hold(peer, now)
-        self._failure, self._owners.changed = "this node is stopping", None
+        self._failure = "this node is stopping"
+        self._owners.changed = None
         for peer in list(self._paths):
             self._remove(peer, now, "")
         self._unacknowledged = set(self._holds)
@@ -287,7 +321,7 @@ class FastPaths:
             return DropReason.MALFORMED_PART
         if theirs.is_hold:
             self._hold(peer, now)
-            ack = FastPathEnd(self._vni, 0, NO_COOKIE, NO_COOKIE, is_hold_ack=True)
+            ack = FastPathEnd(self._kernel.vni, 0, NO_COOKIE, NO_COOKIE, is_hold_ack=True)
             self._send_advertisement(peer, ack, now)
         elif theirs.is_hold_ack:
             self._unacknowledged.discard(peer)
@@ -309,7 +343,8 @@ class FastPaths:
         if path.is_acknowledged:
             path.is_validated = True
             path.ours.advertise_at = math.inf
-        mismatch, hold = self._find_mismatch(path, theirs), self._holds.get(peer)
+        mismatch = self._kernel.find_mismatch(path, theirs)
+        hold = self._holds.get(peer)
         if hold is not None and (mismatch or hold.at.port != theirs.port):
             self._release(peer)
         if mismatch:
@@ -399,7 +434,7 @@ class FastPaths:
     def _request_holds(self, until: float, now: float) -> None:
         """Send the hold request to each peer that has a session and has not acknowledged it."""
         self._unacknowledged &= self._sessions.by_peer.keys() if now < until else set()
-        request = FastPathEnd(self._vni, 0, NO_COOKIE, NO_COOKIE, is_hold=True)
+        request = FastPathEnd(self._kernel.vni, 0, NO_COOKIE, NO_COOKIE, is_hold=True)
         for peer in sorted(self._unacknowledged):
             self._send_advertisement(peer, request, now)
         self._poll_at = now + GAP_S if self._unacknowledged else math.inf
@@ -419,7 +454,8 @@ class FastPaths:
             hold = self._holds[peer] = _Hold(at, path.is_sealed, now, now)
         elif session is hold.old_session:
             return
-        hold.until, hold.old_session = min(now + HOLD_S, hold.started_at + MAX_HOLD_S), session
+        hold.until = min(now + HOLD_S, hold.started_at + MAX_HOLD_S)
+        hold.old_session = session
         self.flows.hold(peer, hold.at, [compute_heartbeat_mac(peer)])
         if path is not None:
             self._remove(peer, now, _HELD)
@@ -451,8 +487,8 @@ class FastPaths:
         self._changed_at = {
             kind: at for kind, at in self._changed_at.items() if now - at < CHANGE_INTERVAL_S
         }
-        is_busy = self.frames_offloaded - self._offloaded_before > self._injected
-        self._offloaded_before, self._injected = self.frames_offloaded, 0
+        is_busy = self.frames_offloaded > self._offloaded_when_idle
+        self._offloaded_when_idle = self.frames_offloaded
         busy_s = max(BUSY_S, INTERVAL_PER_TUNNEL_S * len(self._paths)) if is_busy else None
         for peer in dict.fromkeys([*self._sessions.direct_peers, *self._paths]):
             path, session = self._refresh_path(peer, now), self._sessions.by_peer.get(peer)
@@ -484,7 +520,7 @@ class FastPaths:
             self._transmitter.expect_response_since(peer, since)
         if path.health.check_timeout(now, session.rtt_s):
             path.path_mtu = self._transmitter.pmtud.measure(session, now) or path.path_mtu
-            cause = "the peer may be down; otherwise " * was_healthy
+            cause = "the peer may be down; otherwise " if was_healthy else ""
             reason = f"heartbeats time out: {cause}{self._diagnose_timeout(path, theirs)}"
             self._fall_back(peer, path, reason, was_healthy)
             if was_healthy and peer in self._holds:
@@ -492,7 +528,7 @@ class FastPaths:
             # The next tunnel uses the session's addresses. Moving it removes the keys that the
             # peer's kernel still uses, so one timeout, which a stall can cause, is not enough.
             ends = path.host, self.flows.get_source(path.host)
-            has_moved = ends != (path.session_host, self._get_source(session))
+            has_moved = ends != (path.session_host, self._kernel.get_source(session))
             if not was_healthy and has_moved and peer not in self._holds:
                 self._remove(peer, now, reason)
                 return
@@ -502,7 +538,8 @@ class FastPaths:
 
     def _compute_packet_bytes(self, path: _Path) -> int:
         is_sealed = path.ours.key is not None
-        return self._frame_bytes + compute_overhead_bytes(path.host, is_sealed=is_sealed)
+        overhead_bytes = compute_overhead_bytes(path.host, is_sealed=is_sealed)
+        return max_frame_bytes(self._overlay_mtu) + overhead_bytes
 
     def _compute_fitting_mtu(self, path: _Path) -> int | None:
         """Return the largest overlay MTU that fits the path, or None unless ours is too large."""
@@ -519,7 +556,7 @@ class FastPaths:
             if mtu < MIN_OVERLAY_MTU:
                 remedy = "no valid --mtu is small enough"
             return f"the path MTU is {path.path_mtu}, but the tunnel needs {needed}; {remedy}"
-        advice = f"open UDP port {theirs.port} there and {self._port} here"
+        advice = f"open UDP port {theirs.port} there and {self._kernel.port} here"
         if theirs.esp is not None:
             # A host's own firewall also sees the decrypted packet, but the network sees only ESP.
             advice = (
@@ -554,26 +591,11 @@ class FastPaths:
             return "there is no session"
         if not isinstance(session.remote, Endpoint):
             return "the session is relayed"
-        if not session.is_clear and not self._can_seal:
+        if not session.is_clear and not self._kernel.can_seal:
             return "this host lacks ESP or hardware AES; plaintext needs mutual --trusted-subnets"
         host = session.remote.host
         if host in self._shared or self._by_host.get(host, peer) != peer:
             return f"another peer uses the same address ({host})"
-        return ""
-
-    def _find_mismatch(self, path: _Path, theirs: FastPathEnd) -> str:
-        """Return why the peer's VXLAN endpoint is incompatible with ours, or "" if compatible."""
-        if not theirs.port:
-            return "the peer has disabled its fast path"
-        if (theirs.esp is None) != (path.ours.key is None):
-            return "only one of the two peers requires encryption"
-        if theirs.vni != self._vni:
-            return f"VNI {theirs.vni} there, {self._vni} here"
-        if theirs.port != self._port and not self._any_port:
-            return (
-                f"the peer's kernel listens on UDP port {theirs.port}, but ours can send only to "
-                f"port {self._port} (--fastpath-port)"
-            )
         return ""
 
     def _may_change(self, peer: PeerName, kind: str, now: float) -> bool:
@@ -613,15 +635,8 @@ class FastPaths:
         if hold is not None:
             self._seal(peer, path)  # The peer's traffic moves to the new key as soon as it has it.
         else:
-            self.flows.set_source(host, self._get_source(session))
+            self.flows.set_source(host, self._kernel.get_source(session))
         return path
-
-    def _get_source(self, session: Session) -> str:
-        """Return the session's local address, which the peer expects, or "" for the route's."""
-        pinned = getattr(session.remote, "source_ip", "")  # See `aio.net.pktinfo.TaggedEndpoint`.
-        source = (pinned or self._bound_host).removeprefix("::ffff:")
-        # A VXLAN device without a lower device rejects a link-local source address.
-        return "" if source.startswith("fe80:") else source
 
     def _create_local_end(self, peer: PeerName, session: Session, now: float) -> _LocalEnd:
         cookie, key = self._rng(COOKIE_BYTES), None
@@ -691,7 +706,7 @@ class FastPaths:
         if path.is_sealed:
             self.flows.unseal(path.host)
         if path.ours.advertise_count:
-            withdrawal = FastPathEnd(self._vni, 0, path.ours.cookie, NO_COOKIE)
+            withdrawal = FastPathEnd(self._kernel.vni, 0, path.ours.cookie, NO_COOKIE)
             self._send_advertisement(peer, withdrawal, now)
 
     def _advertise(self, peer: PeerName, path: _Path, now: float) -> None:
@@ -704,7 +719,9 @@ class FastPaths:
         if path.advertisement is not None:
             acked_cookie = ours.advertised_to = path.advertisement.cookie
         ours.record_advertisement(now, retransmit=wants_ack)
-        end = FastPathEnd(self._vni, self._port, ours.cookie, acked_cookie, ours.key, wants_ack)
+        end = FastPathEnd(
+            self._kernel.vni, self._kernel.port, ours.cookie, acked_cookie, ours.key, wants_ack
+        )
         self._send_advertisement(peer, end.replaced(can_hold=True), now)
 
     def _send_advertisement(self, peer: PeerName, end: FastPathEnd, now: float) -> None:
@@ -715,4 +732,5 @@ class FastPaths:
         self, peer: PeerName, theirs: FastPathEnd, kind: HeartbeatType, number: int
     ) -> None:
         beat = Heartbeat(theirs.cookie, kind, number)
-        self._frames.append(beat.build_frame(self._our_name, peer, self._frame_bytes))
+        frame_bytes = max_frame_bytes(self._overlay_mtu)
+        self._frames.append(beat.build_frame(self._our_name, peer, frame_bytes))

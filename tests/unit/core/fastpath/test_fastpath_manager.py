@@ -411,10 +411,10 @@ def test_unanswered_heartbeats_start_session_failure_detection(two: PeerPair) ->
 
 
 def test_fixed_port_kernel_has_no_tunnel_to_other_ports(two: PeerPair) -> None:
-    two.a.paths._any_port = False
-    two.a.paths._port += 1
+    two.a.paths._kernel.any_port = False
+    two.a.paths._kernel.port += 1
     two.run_for(5.0)
-    assert f"port {two.a.paths._port}" in two.a.paths.get_down_reason(BOB.name)
+    assert f"port {two.a.paths._kernel.port}" in two.a.paths.get_down_reason(BOB.name)
     assert "--fastpath-port" in two.a.paths.get_down_reason(BOB.name)
 
 
