@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Container, Iterable, Iterator
+from functools import partial
 from ipaddress import IPv6Interface, IPv6Network, ip_network
 from typing import Self
 from weakref import WeakSet
@@ -109,6 +110,10 @@ class Addresses:
         ``found`` lists addresses in use here, whether or not the journal records them. The paired
         IPv6 addresses are in ``ipv6_range``, if given. Raises ConfigError for an invalid range.
         When meshes merge, a default range yields to any other, unless ``is_range_configured``.
+
+        ``may_have_lost_owners`` and ``may_have_lost_uses`` mean that the ownership records or the
+        allocations may have been lost. A peer that ``is_transient`` requests no share, and loses
+        each conflict over an address.
         """
         self.mesh = mesh
         self.ipv6_range = ipv6_range
@@ -121,21 +126,23 @@ class Addresses:
         """A subscriber returns True for further addresses to allocate last."""
         self.find_holder: Callable[[Address], Awaitable[str]] | None = None
         """Probes an address, and returns an id for the host that answers, or "" if none does."""
-        self.may_have_lost_owners = may_have_lost_owners
-        """True if all ownership records may have been lost; see `Allocator`."""
-        self.may_have_lost_uses = may_have_lost_uses
-        """True if allocation records may have been lost; see `Ownership`."""
         self.defers_initialisation = defers_initialisation
         """True to leave the range unowned until `allow_initialisation`."""
-        self._is_transient = is_transient
-        """True to request no share, and to lose each conflict over an address."""
         self._range = parse_range(range_)
-        self._is_range_configured = is_range_configured or self._range not in PAIRED_RANGES
+        self._create_allocator = partial(
+            Allocator,
+            may_have_lost_owners=may_have_lost_owners,
+            may_have_lost_uses=may_have_lost_uses,
+            is_transient=is_transient,
+            is_range_configured=is_range_configured or self._range not in PAIRED_RANGES,
+        )
         self._refusing: set[str] = set()
         """The dial targets that have refused this peer."""
         self._found = tuple(found)
-        self._wakeup, self._changed = asyncio.Event(), asyncio.Event()
-        """The first event wakes `_drive`; the second wakes callers that wait for an address."""
+        self._wakeup = asyncio.Event()
+        """Wakes `_drive`."""
+        self._changed = asyncio.Event()
+        """Wakes the callers that wait for an address."""
         self._tasks = Tasks("ipam")
         self._streams: WeakSet[Stream[Lost]] = WeakSet()
         self._lost: dict[str, Lost] = {}
@@ -164,17 +171,13 @@ class Addresses:
             address = self.twins.original(use.address)
             if address not in uses.get_addresses(use.id):
                 uses.add(Use(use.id, address, use.since))
-        self._allocator = Allocator(
+        self._allocator = self._create_allocator(
             mesh.name,
             self._range,
             uses,
             read_owners(self._channel),
             self._seems_used,
-            may_have_lost_owners=self.may_have_lost_owners,
-            may_have_lost_uses=self.may_have_lost_uses,
             may_initialise=not self.defers_initialisation,
-            is_transient=self._is_transient,
-            is_range_configured=self._is_range_configured,
             list_programs=self._list_programs,
             list_ephemeral=self.mesh.list_ephemeral_hosts,
             peer_lease_s=mesh.config.peer_lease_s or math.inf,
@@ -278,7 +281,7 @@ class Addresses:
             pool = network or previous_range or self.range
             return self._allocator.allocate(id_, pool, clock.now())
 
-        existing = set(self.lookup(id_)) - self._unpersisted - self._unprobed
+        existing = self._list_persisted(id_) - self._unprobed
         for _ in range(_MAX_OCCUPIED):
             address = await self._acquire(id_, attempt, timeout_s)
             if address is None:
@@ -471,7 +474,7 @@ class Addresses:
             )
 
     def _explain_no_range(self) -> str:
-        if self.may_have_lost_owners:
+        if self._allocator.may_have_lost_owners:
             return _OWNERS_LOST
         return _NOT_JOINED if self._allocator.is_joining else _NO_RANGE
 
@@ -492,11 +495,14 @@ class Addresses:
                 return found
         return None
 
+    def _list_persisted(self, id_: str) -> set[Address]:
+        return set(self.lookup(id_)) - self._unpersisted
+
     async def _acquire(
         self, id_: str, attempt: Callable[[], Address | None], timeout_s: float
     ) -> Address | None:
         """Retry ``attempt`` until it allocates an IP address, and persist it. None on timeout."""
-        persisted = set(self.lookup(id_)) - self._unpersisted
+        persisted = self._list_persisted(id_)
         if self._persister.error and not persisted:
             await self._persister.flush()  # Allocate nothing until the disk accepts writes again.
         try:
@@ -579,12 +585,7 @@ class Addresses:
         while not self._has_left:
             self._wakeup.clear()
             now = clock.now()
-            reachable = self.mesh.connected_peers()
-            expects_peers = bool(reachable or allocator.ownership.has_owner or self.mesh.targets())
-            allocator.set_peers(reachable, expects_peers=expects_peers)
-            allocator.formation = self.mesh.get_formation()
-            allocator.is_joining = self._is_joining()
-            allocator.is_ephemeral = self.mesh.is_ephemeral
+            self._describe_mesh()
             allocator.handle_timer(now)
             has_delta = allocator.pending_delta is not None
             try:
@@ -594,17 +595,15 @@ class Addresses:
                 continue
             if has_delta:
                 self._notify()
+
             exhausted = self._exhausted_subnet
             if exhausted is not None and allocator.ownership.count_free(exhausted):
                 self._exhausted_subnet = None
             while allocator.requests:
                 self._tasks.spawn(self._send_request(*allocator.requests.popleft()))
             while allocator.lost:
-                lost = allocator.lost.popleft()
-                if not is_service(lost.use.id):  # A service replaces its VIP automatically.
-                    self._lost[lost.use.id] = lost
-                for stream in self._streams:
-                    stream.add([lost])
+                self._report_loss(allocator.lost.popleft())
+
             deadline = allocator.next_deadline()
             formation = allocator.formation
             if formation.is_forming or formation.is_congested:  # No event marks the end of either.
@@ -612,6 +611,22 @@ class Addresses:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(None if deadline is None else deadline - clock.now()):
                     await self._wakeup.wait()
+
+    def _describe_mesh(self) -> None:
+        """Pass the current state of the mesh to the allocator."""
+        allocator = self._allocator
+        reachable = self.mesh.connected_peers()
+        expects_peers = bool(reachable or allocator.ownership.has_owner or self.mesh.targets())
+        allocator.set_peers(reachable, expects_peers=expects_peers)
+        allocator.formation = self.mesh.get_formation()
+        allocator.is_joining = self._is_joining()
+        allocator.is_ephemeral = self.mesh.is_ephemeral
+
+    def _report_loss(self, lost: Lost) -> None:
+        if not is_service(lost.use.id):  # A service replaces its VIP automatically.
+            self._lost[lost.use.id] = lost
+        for stream in self._streams:
+            stream.add([lost])
 
     async def _remove_peer(self, peer: PeerName) -> None:
         """Release a peer's addresses. Concurrent calls share their passes over the owner map."""

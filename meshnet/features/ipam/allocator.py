@@ -84,6 +84,29 @@ class _Retry:
     in_flight: bool = False
 
 
+@attrs.define(eq=False, repr=False)
+class _Election:
+    """One peer's view of the election of the peer that initialises the range."""
+
+    ownerless: set[PeerName] = attrs.field(factory=set)
+    """Other peers that know of no owner."""
+    candidates: set[PeerName] = attrs.field(factory=set)
+    """The peers that have polled this one while it abstained."""
+    abstainers: set[PeerName] = attrs.field(factory=set)
+    """The peers that abstained when this one polled them."""
+    quiet_since: float | None = None
+    won_at: float = 0.0
+
+    def restart(self, quiet_since: float | None) -> None:
+        self.quiet_since = quiet_since
+        self.ownerless.clear()
+
+    def add_ownerless(self, peer: PeerName, now: float) -> None:
+        if peer not in self.ownerless:
+            self.ownerless.add(peer)
+            self.quiet_since = now
+
+
 class Allocator:
     """One peer's IPAM state machine. ``ownership`` and ``uses`` may be read for reports.
 
@@ -141,13 +164,7 @@ class Allocator:
         """If True, this peer requests no share, and its allocations lose each conflict."""
         self._reachable: Collection[PeerName] = ()
         self._expects_peers = False
-        self._ownerless: set[PeerName] = set()
-        """Other peers that know of no owner."""
-        self._candidates: set[PeerName] = set()
-        self._abstainers: set[PeerName] = set()
-        """The peers that have polled this one while it abstained, and the reverse."""
-        self._quiet_since: float | None = None
-        self._initialised_at = 0.0
+        self._election = _Election()
         self._waiting: dict[tuple[str, Network], None] = {}
         """The ids that wait for a free address, each with its subnet."""
         self._claims: dict[tuple[str, Address], str | None] = {}
@@ -163,7 +180,8 @@ class Allocator:
     def allow_initialisation(self, now: float) -> None:
         """Set ``may_initialise``. The timeouts start now, so that new peers can still respond."""
         if not self.may_initialise:
-            self.may_initialise, self._quiet_since = True, now
+            self.may_initialise = True
+            self._election.quiet_since = now
 
     def learn(self, owner_map: OwnerMap) -> None:
         """Merge the replicated map of IP address owners after it has changed."""
@@ -247,8 +265,7 @@ class Allocator:
         self._abort_slow_initialisation(now)
         has_owner = self.ownership.has_owner
         if has_owner:  # If the last owner is removed, the election starts from scratch.
-            self._quiet_since = None
-            self._ownerless.clear()
+            self._election.restart(None)
         requested = self._queue_requests(now) if has_owner else self._try_initialise(now)
         if self._is_range_configured and self._range in self.ownership.ranges[:1]:
             self.ownership.mark_configured(self._range)
@@ -274,23 +291,24 @@ class Allocator:
 
     def _try_initialise(self, now: float) -> set[_Key]:
         """Take ownership of the whole IP range, unless another peer is about to do so."""
-        if self._quiet_since is None or self.is_joining:
-            self._quiet_since = now
+        if self._election.quiet_since is None or self.is_joining:
+            self._election.quiet_since = now
         if (quiet_until := self._quiet_until()) is not None and now >= quiet_until:
             if self._has_lowest_name():
                 self.ownership.initialise(self._range)
-                self._quiet_since, self._initialised_at = None, now
+                self._election.quiet_since = None
+                self._election.won_at = now
                 return set()
             # The peer with the lowest name may have failed: poll all peers again immediately.
-            self._quiet_since, self._ownerless = now, set()
+            self._election.restart(now)
             self._retries = {key: retry for key, retry in self._retries.items() if retry.in_flight}
         keys: list[_Key] = [(peer, OwnersRequest()) for peer in self._list_voters()]
+        proposal = SpaceRequest(self._range, is_spare=True)
         if self._is_range_configured and not self._has_lowest_name():
             # Propose the range to the winner, which may have only a default.
-            keys.append((min(self._ownerless), SpaceRequest(self._range, is_spare=True)))
+            keys.append((min(self._election.ownerless), proposal))
         if self._is_range_configured and self.formation.is_newcomer:
-            proposal = SpaceRequest(self._range, is_spare=True)
-            keys += [(peer, proposal) for peer in sorted(self._candidates)]
+            keys += [(peer, proposal) for peer in sorted(self._election.candidates)]
         return {self._queue_request(key, now) for key in keys}
 
     def _list_voters(self) -> Collection[PeerName]:
@@ -303,27 +321,30 @@ class Allocator:
 
     def _abort_slow_initialisation(self, now: float) -> None:
         """Abort an IP range initialisation that is slow to persist; a peer may have taken over."""
-        timeout_s = QUIET_PERIOD_S + self.formation.response_s
-        if self.ownership.is_initialising and now - self._initialised_at >= timeout_s:
+        if self.ownership.is_initialising and now - self._election.won_at >= self._quiet_period_s:
             self.ownership.abort_initialisation()
-            self._ownerless = set()
+            self._election.ownerless.clear()
 
     def _has_lowest_name(self) -> bool:
-        return all(self._me < peer for peer in self._ownerless)
+        return all(self._me < peer for peer in self._election.ownerless)
+
+    @property
+    def _quiet_period_s(self) -> float:
+        return QUIET_PERIOD_S + self.formation.response_s
 
     def _quiet_until(self) -> float | None:
         if not self.may_initialise:
             return None
         all_responded = not any(retry.in_flight for retry in self._retries.values())
-        if self.is_joining or (self._ownerless and all_responded):
-            wait_s = QUIET_PERIOD_S + self.formation.response_s
+        if self.is_joining or (self._election.ownerless and all_responded):
+            wait_s = self._quiet_period_s
         elif self.may_have_lost_owners:
             if self._expects_peers:
                 return None
             wait_s = LOST_OWNERS_TIMEOUT_S
         else:
             wait_s = STANDALONE_TIMEOUT_S if self._expects_peers else 0.0
-        return (self._quiet_since or 0.0) + wait_s
+        return (self._election.quiet_since or 0.0) + wait_s
 
     def _queue_requests(self, now: float) -> set[_Key]:
         requested = set()
@@ -408,11 +429,11 @@ class Allocator:
         match request:
             case OwnersRequest():
                 if outcome == Outcome.YES:
-                    self._quiet_since, self._ownerless = now, set()
+                    self._election.restart(now)
                 elif outcome == Outcome.NO:
-                    self._add_ownerless(peer, now)
+                    self._election.add_ownerless(peer, now)
                 elif outcome == ABSTAIN:
-                    self._abstainers.add(peer)
+                    self._election.abstainers.add(peer)
             case SpaceRequest(subnet, is_spare=True):
                 self.rebalancer.handle_response(peer, subnet, outcome, now)
                 max_s = MAX_SPARE_BACKOFF_S
@@ -424,13 +445,9 @@ class Allocator:
             self.ownership.accept(response.transfer)
         if (retry := self._retries.get((peer, request))) is not None:
             backoff_s = compute_backoff_s(retry.retries, min_s=MIN_BACKOFF_S, max_s=max_s)
-            retry.in_flight, retry.next_at = False, now + backoff_s
+            retry.in_flight = False
+            retry.next_at = now + backoff_s
             retry.retries += 1
-
-    def _add_ownerless(self, peer: PeerName, now: float) -> None:
-        if peer not in self._ownerless:
-            self._ownerless.add(peer)
-            self._quiet_since = now
 
     def _handle_conflict(self, address: Address, holder: str, now: float) -> None:
         for id_, claimed in self._claims:
@@ -474,8 +491,10 @@ class Allocator:
             return IpamResponse(Outcome.NO)
         match request:
             case SpaceRequest(subnet, is_spare=True) if not self.ownership.ranges:
-                if peer in self._ownerless | self._abstainers and not self._is_range_configured:
-                    self._range, self._is_range_configured = subnet, True
+                is_voter = peer in self._election.ownerless | self._election.abstainers
+                if is_voter and not self._is_range_configured:
+                    self._range = subnet
+                    self._is_range_configured = True
                 return IpamResponse(Outcome.NO)
             case SpaceRequest(subnet):
                 count = self._compute_transfer_size(peer, request)
@@ -494,8 +513,8 @@ class Allocator:
                 if self.ownership.has_owner:
                     return IpamResponse(Outcome.YES)
                 if self.formation.is_newcomer:
-                    self._candidates.add(peer)
+                    self._election.candidates.add(peer)
                     return IpamResponse(ABSTAIN)
-                self._add_ownerless(peer, now)
+                self._election.add_ownerless(peer, now)
                 return IpamResponse(Outcome.NO)
         return IpamResponse(Outcome.YES if transfer is not None else Outcome.NO, transfer)
