@@ -122,8 +122,8 @@ def install(
     locked mesh, and ``delete_password`` ends a migration to one. ``new_identity`` makes the host a
     new peer. Raises MeshError on failure, and if the mesh refuses the host or its new secret.
     """
-    flags = _Flags(quiet, lock, delete_password, new_identity)
-    installation = _Installation(arguments, flags, echo, restart=restart)
+    request = _Request(arguments, quiet, lock, delete_password, new_identity)
+    installation = _Installation(request, echo, restart=restart)
     installation.apply()
     installation.resolve_clone()
     installation.report_service()
@@ -132,28 +132,35 @@ def install(
     return installation.summarise(command)
 
 
-class _Flags(Value):
-    """The arguments of `install` that select its mode."""
+class _Request(Value):
+    """The node options of `install`, and the flags that select its mode."""
 
+    arguments: Sequence[str]
     quiet: bool
     lock: bool
     delete_password: bool
     new_identity: bool
 
 
+class _FormerState(Value, secret=("secret",)):
+    """The host's condition before `apply`, which later stages compare or restore."""
+
+    secret: str | None = None
+    had_working_password: bool = False
+    was_running: bool = False
+
+
 class _Installation:
     """One run of `install`. Creating it plans the secret and the settings, and validates them."""
 
-    def __init__(
-        self, arguments: Sequence[str], flags: _Flags, echo: Echo, *, restart: bool
-    ) -> None:
-        self._arguments = arguments
-        self._flags = flags
+    def __init__(self, request: _Request, echo: Echo, *, restart: bool) -> None:
+        self._request = request
         self._echo = echo
         self._restart = restart
+
         self._previous_text = read(paths.SETTINGS)
         self._current = _parse_current_settings(self._previous_text or "")
-        self._changes = parse_node_options(self._arguments, as_list(self._current.get("feature")))
+        self._changes = parse_node_options(request.arguments, as_list(self._current.get("feature")))
         _reject_unsupported_options(self._changes)
         copies_secret = not self._changes.keys().isdisjoint(("password-file", "key-file"))
         self._changes_secret = is_secret_change(self._changes)
@@ -163,20 +170,21 @@ class _Installation:
         self._warnings = [] if self._is_on_weave else weave.list_warnings()
         if self._previous_text is not None and keep_open.has_former_bundle():
             self._previous_text = keep_open.add_open(self._previous_text, self._warnings.append)
-        self._has_moved = identity.has_moved() and not self._flags.new_identity
-        if self._flags.delete_password:
+
+        self._has_moved = identity.has_moved() and not self._request.new_identity
+        if self._request.delete_password:
             membership.check_password_is_unused(self._changes)
         self._stored_owner = membership.read_stored_owner()
         if self._stored_owner is not None:
             self._current.setdefault("owner", self._stored_owner)
         self._lock_key = None
-        if flags.lock:
+        if request.lock:
             self._lock_key = membership.plan_lock(self._changes, self._current)
         self._secret = self._plan_secret()
-        self._has_new_token = "token-file" in self._changes
         # Without peers, a new identity or a generated password starts a mesh.
         is_generated = self._secret is not None and not copies_secret
         self._is_new_mesh = is_generated or not paths.IDENTITY.exists()
+
         _choose_addresses(
             self._changes,
             self._current,
@@ -187,6 +195,7 @@ class _Installation:
         self._config = _validate(PlannedFile(paths.SETTINGS, self._text), self._secret)
         if self._has_new_token and not (self._config.mesh.peers or paths.IDENTITY.exists()):
             raise ConfigError("a token needs the address of a member; run `meshnet install PEER`")
+
         self._manager = detect_service()
         self._was_stopped = paths.IDENTITY.exists() and not self._manager.is_running
         has_other_owner = self._stored_owner not in (None, self._changes.get("owner"))
@@ -194,25 +203,29 @@ class _Installation:
             raise ConfigError(
                 "this host's state is of another locked mesh; run `meshnet reset` first"
             )
-        # `apply` records the host's previous condition, which later stages compare or restore.
-        self._previous_secret: str | None = None
-        self._had_working_password = False
-        self._was_running = False
-        # The outcome.
+
+        self._former = _FormerState()
         self._changed: list[str] = []
         self._recovery_key: str | None = None
-        self._is_unchanged = False
+
+    @property
+    def _has_new_token(self) -> bool:
+        return "token-file" in self._changes
+
+    @property
+    def _is_unchanged(self) -> bool:
+        return not (self._changed or self._restart or self._recovery_key)
 
     def _plan_secret(self) -> PlannedFile | None:
         variables = {name: value for name, value in os.environ.items() if value}
         secret = None
-        if not (self._flags.lock or self._flags.delete_password):
+        if not (self._request.lock or self._request.delete_password):
             secret = plan_secret_file(
                 self._changes,
                 self._current,
                 is_first=self._previous_text is None and not self._changes.get("open"),
                 is_locked=self._stored_owner is not None,
-                may_rejoin=self._flags.new_identity or self._has_moved,
+                may_rejoin=self._request.new_identity or self._has_moved,
                 variables=variables,
                 warn=self._warnings.append,
             )
@@ -229,7 +242,7 @@ class _Installation:
             text = update_settings(text, {"owner": self._stored_owner})
         if self._secret is not None and not self._has_new_token:
             text = remove_setting(text, "token-file")  # The node would ignore the new password.
-        elif self._flags.delete_password or (
+        elif self._request.delete_password or (
             self._stored_owner is not None and is_password_deleted(self._current)
         ):
             text = reduce(remove_setting, membership.PASSWORD_KEYS, text)
@@ -253,7 +266,7 @@ class _Installation:
                 self._text,
                 0o600,
                 shows_password,
-                keeps_backup=not self._flags.delete_password,
+                keeps_backup=not self._request.delete_password,
             )
         )
         if isinstance(self._manager, SystemdService):
@@ -261,20 +274,22 @@ class _Installation:
         files += _plan_unmanaged_devices(self._manager, self._config)
         return files
 
+    def _read_former_state(self) -> _FormerState:
+        may_have_joined = self._was_stopped and self._has_new_token
+        return _FormerState(
+            secret=read(self._secret.path) if self._secret is not None else None,
+            had_working_password=self._stored_owner is None and (has_link() or may_have_joined),
+            was_running=self._manager.is_running,
+        )
+
     def apply(self) -> None:
         """Write the files, start or reload the node, and lock the mesh if that is requested."""
-        if self._flags.new_identity and paths.IDENTITY.exists():
-            self._text = _renew_identity(
-                self._manager, self._text, self._config, self._changes, self._echo
-            )
+        if self._request.new_identity and paths.IDENTITY.exists():
+            self._renew_identity()
             self._config = _validate(PlannedFile(paths.SETTINGS, self._text), self._secret)
-        if self._secret is not None:
-            self._previous_secret = read(self._secret.path)
-        self._had_working_password = self._stored_owner is None and (
-            has_link() or (self._was_stopped and self._has_new_token)
-        )
+
+        self._former = self._read_former_state()
         files = self._plan_files()
-        self._was_running = self._manager.is_running
         # The original may have stopped since peers refused this node, so the node must dial again.
         self._restart = self._restart or (self._has_moved and not has_link())
         self._changed = _apply(self._manager, files, self._echo, restart=self._restart)
@@ -282,14 +297,43 @@ class _Installation:
             self._changed += _apply_standby(
                 self._manager, self._echo, is_wanted=self._config.settings[DOCKER]
             )
-        if self._flags.lock:
+
+        if self._request.lock:
             self._recovery_key = membership.lock_mesh(self._lock_key, self._manager, self._echo)
-        if self._flags.delete_password:
+        if self._request.delete_password:
             membership.delete_password_files(self._current, self._echo)
         # This overrides an earlier `meshnet forget`.
         if "peers" in self._changes and self._config.mesh.peers:
             with contextlib.suppress(ApiError):
                 Client(paths.API).connect(self._config.mesh.peers)
+
+    def _renew_identity(self) -> None:
+        """Stop the node, give it a new identity, and adapt the planned settings to that identity.
+
+        Raises ConfigError, before any change, if the new peer could not join beside the former one.
+        """
+        config = self._config
+        if not config.mesh.peers:
+            raise ConfigError(
+                "a new identity needs the address of a member; add PEER to the command"
+            )
+        if config.mesh.token is None and membership.read_stored_owner() is not None:
+            raise ConfigError(f"a new identity needs a token; {_INVITE}, and add --token-file FILE")
+        former = _load_peer_name()
+        derived = [a for a in config.addresses if a == derive_address(a.network, former)]
+        if len(derived) < len(config.addresses) and "address" not in self._changes:
+            raise ConfigError("a new identity cannot inherit a static address; add --address CIDR")
+
+        aside = identity.set_identity_aside(self._manager)
+        self._echo(f"This host has a new identity. Its former state is in {aside}.")
+        for name in ("nickname", "advertise"):
+            if name in parse_settings(self._text) and name not in self._changes:
+                self._echo(
+                    f"It keeps the former peer's --{name}; change it if that peer still runs."
+                )
+        for address in derived:
+            renewed = derive_address(address.network, _load_peer_name())
+            self._text = self._text.replace(str(address), str(renewed))
 
     def resolve_clone(self) -> None:
         """Give the host a new identity if it is the clone of a running one."""
@@ -297,9 +341,7 @@ class _Installation:
             self._echo(
                 "This host is a clone: its machine ID has changed, and the original is running."
             )
-            self._text = _renew_identity(
-                self._manager, self._text, self._config, self._changes, self._echo
-            )
+            self._renew_identity()
             self._changed += [str(paths.IDENTITY)]
             _apply(self._manager, [PlannedFile(paths.SETTINGS, self._text, 0o600)], self._echo)
             self._config = load_config(paths.SETTINGS, ())
@@ -313,7 +355,6 @@ class _Installation:
 
     def report_service(self) -> None:
         """Print that the node is running, and whether this run has changed anything."""
-        self._is_unchanged = not (self._changed or self._restart or self._recovery_key)
         if self._is_unchanged:
             self._echo("Nothing to change.")
         other_build = find_other_build()
@@ -336,7 +377,7 @@ class _Installation:
             may_rejoin=self._config.mesh.token is not None,
         )
         is_unverified = is_replaced and not (result.is_linked or membership.is_member())
-        had_mesh = self._had_working_password or (not self._has_new_token and knows_peers())
+        had_mesh = self._former.had_working_password or (not self._has_new_token and knows_peers())
         if self._secret is None or not (is_unverified and had_mesh):
             _check_admission(
                 result, is_joining="peers" in self._changes, has_token=self._has_new_token
@@ -346,7 +387,7 @@ class _Installation:
         else:
             _roll_back(
                 self._manager,
-                {self._secret.path: self._previous_secret, paths.SETTINGS: self._previous_text},
+                {self._secret.path: self._former.secret, paths.SETTINGS: self._previous_text},
             )
             raise ApiError(result.explain_rollback(self._secret.path.name))
         if result.is_linked and not self._config.has_mtu:
@@ -367,7 +408,7 @@ class _Installation:
             _check_mesh_range(self._config)
         addresses = [*self._config.addresses, *allocated]
         troubles = get_firewall_troubles(
-            wait=bool(addresses) and not (self._was_running and self._is_unchanged)
+            wait=bool(addresses) and not (self._former.was_running and self._is_unchanged)
         )
         self._warnings += get_warnings()
         for warning in self._warnings:
@@ -381,7 +422,7 @@ class _Installation:
         for address in addresses:
             self._echo(f"This host has the address {address.ip}.")
         line = None
-        if not self._flags.quiet:
+        if not self._request.quiet:
             line = self._print_next_step(command, addresses, allocated)
         return {
             "addresses": [str(address) for address in addresses],
@@ -404,7 +445,7 @@ class _Installation:
             return None
         line = None
         is_first_host = self._is_new_mesh and not self._config.mesh.peers
-        is_wanted = is_first_host or (self._is_unchanged and not self._arguments)
+        is_wanted = is_first_host or (self._is_unchanged and not self._request.arguments)
         # The join command contains the password, which must stay out of logs.
         if is_wanted and (self._config.mesh.password is None or sys.stdout.isatty()):
             line = build_join_command(self._config, _list_key_files(self._text), command, allocated)
@@ -451,31 +492,6 @@ def _roll_back(manager: Service, previous: Mapping[Path, str | None]) -> None:
         else:
             write(PlannedFile(path, text, 0o600))
     manager.start()
-
-
-def _renew_identity(
-    manager: Service, text: str, config: NodeConfig, changes: Collection[str], echo: Echo
-) -> str:
-    """Stop the node, give it a new identity, and return its settings ``text`` for that identity.
-
-    Raises ConfigError, before any change, if the new peer could not join beside the former one.
-    """
-    if not config.mesh.peers:
-        raise ConfigError("a new identity needs the address of a member; add PEER to the command")
-    if config.mesh.token is None and membership.read_stored_owner() is not None:
-        raise ConfigError(f"a new identity needs a token; {_INVITE}, and add --token-file FILE")
-    former = _load_peer_name()
-    derived = [each for each in config.addresses if each == derive_address(each.network, former)]
-    if len(derived) < len(config.addresses) and "address" not in changes:
-        raise ConfigError("a new identity cannot inherit a static address; add --address CIDR")
-    aside = identity.set_identity_aside(manager)
-    echo(f"This host has a new identity. Its former state is in {aside}.")
-    for name in ("nickname", "advertise"):
-        if name in parse_settings(text) and name not in changes:
-            echo(f"It keeps the former peer's --{name}; change it if that peer still runs.")
-    for address in derived:
-        text = text.replace(str(address), str(derive_address(address.network, _load_peer_name())))
-    return text
 
 
 def read_join_command(command: Sequence[str]) -> str:
