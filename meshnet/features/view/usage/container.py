@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import math
 from collections import Counter
+from typing import NamedTuple
 
 from meshnet.errors import reason_of
 from meshnet.features.view import Listener
@@ -48,6 +49,17 @@ _NO_CPUACCT = (
 )
 
 
+class _CpuReading(NamedTuple):
+    counters: CpuCounters
+    at: float
+
+
+class _ListenerReading(NamedTuple):
+    listeners: tuple[Listener, ...]
+    socket_counts: dict[str, int] | None
+    at: float
+
+
 class ContainerMeter:
     """The usage, limits, processes and listeners of the container behind a bridge port."""
 
@@ -61,29 +73,28 @@ class ContainerMeter:
         self.inspected_at = -math.inf
         self.is_refusing = False
         """True if the container has refused a connection since it was last inspected."""
-        self._listeners: tuple[Listener, ...] = ()
-        self._listeners_read_at = self._refused_at = -math.inf
-        self._socket_counts: dict[str, int] | None = None
+        self._refused_at = -math.inf
+        self._listeners: _ListenerReading | None = None
         self._netns_id: int | None = None
         self._processes: list[Process] = []
         self._last_processes: list[Process] = []
         self._cgroups: ContainerCgroups | None = None
         self._cgroup_sizes: Counter[bytes] | None = None
-        self._counters: CpuCounters | None = None
-        self._sampled_at = self._memory_read_at = -math.inf
+        self._cpu: _CpuReading | None = None
+        self._memory_read_at = -math.inf
         self._cpu_limit, self._memory_limit = 0.0, 0
         self._memory: int | None = None
         self._contents = ContentsDamper(now)
         self._usage_error = self._contents_error = ""
         self._fact: ContainerFact | None = None
-        self._fields: tuple[object, ...] = ()
 
     def build_fact(self, id_: str, restarts: int) -> ContainerFact:
         processes, listeners = self._contents.processes, self._contents.listeners
         error = "; ".join(filter(None, (self._contents_error, self._usage_error)))
-        fields = id_, restarts, self._cpu_limit, self._memory_limit, processes, listeners, error
-        if self._fact is None or fields != self._fields:
-            self._fact, self._fields = ContainerFact(*fields), fields
+        limits = self._cpu_limit, self._memory_limit
+        fact = ContainerFact(id_, restarts, *limits, processes, listeners, error)
+        if self._fact is None or fact != self._fact:
+            self._fact = fact
         return self._fact
 
     def locate(self, table: ProcessTable, locator: CgroupLocator, now: float) -> bool:
@@ -110,10 +121,11 @@ class ContainerMeter:
         else:
             old = self._cgroups
             if old is None or (old.cpuacct, old.memory) != (cgroups.cpuacct, cgroups.memory):
-                self._counters, self._memory_read_at = None, -math.inf
+                self._cpu = None
+                self._memory_read_at = -math.inf
             self._cgroups = cgroups
         if self._processes != previous:  # A new server may have as many sockets as the old one.
-            self._socket_counts = None
+            self._listeners = None
         last, self._last_processes = {each.pid for each in self._last_processes}, self._processes
         has_restarted = bool(last) and last.isdisjoint(each.pid for each in self._processes)
         if has_restarted:
@@ -124,10 +136,10 @@ class ContainerMeter:
         """Return the usage since the previous sample, or None if either of them is missing."""
         if (cgroups := self._cgroups) is None:
             return None
-        previous, self._counters = self._counters, None
+        previous, self._cpu = self._cpu, None
         try:
             counters = cgroups.read_cpu()
-            pressure = _compute_throttling(previous, counters) if previous else 0.0
+            pressure = _compute_throttling(previous.counters, counters) if previous else 0.0
             is_due = now - self._memory_read_at >= _MEMORY_INTERVAL_S
             if is_due or pressure:  # Throttling may be the first sign of a new limit.
                 self._cpu_limit = cgroups.read_cpu_limit()
@@ -139,14 +151,15 @@ class ContainerMeter:
                 reason = f"cannot read {error.filename}: {reason_of(error)}"
                 self._usage_error = f"{reason}; {explain_denial('DAC_OVERRIDE')}"
             return None
-        elapsed_s, self._sampled_at, self._counters = now - self._sampled_at, now, counters
-        if previous is None or elapsed_s <= 0:
+        self._cpu = _CpuReading(counters, now)
+        if previous is None or now <= previous.at:
             return None
-        if counters.usage_s is None or previous.usage_s is None:
+        if counters.usage_s is None or previous.counters.usage_s is None:
             return Usage(None, self._memory, pressure)
-        if counters.usage_s < previous.usage_s:  # A restart has recreated the cgroup.
+        used_s = counters.usage_s - previous.counters.usage_s
+        if used_s < 0:  # A restart has recreated the cgroup.
             return None
-        return Usage((counters.usage_s - previous.usage_s) / elapsed_s, self._memory, pressure)
+        return Usage(used_s / (now - previous.at), self._memory, pressure)
 
     def inspect(self, table: ProcessTable, change_rate: float, now: float) -> None:
         """Read the processes and listeners, each of which may change at ``change_rate``."""
@@ -182,14 +195,12 @@ class ContainerMeter:
         counts = None
         with contextlib.suppress(OSError, IndexError):  # The process has exited, or there is none.
             counts = count_sockets(f"{table.root}/{self._processes[0].pid}/net")
-        if (
-            counts is None
-            or counts != self._socket_counts
-            or now - self._listeners_read_at >= ttl_s
-        ):
-            self._listeners = read_container_listeners(table, self._processes)
-            self._socket_counts, self._listeners_read_at = counts, now
-        return self._listeners
+        cached = self._listeners if counts is not None else None
+        if cached is not None and cached.socket_counts == counts and now - cached.at < ttl_s:
+            return cached.listeners
+        listeners = read_container_listeners(table, self._processes)
+        self._listeners = _ListenerReading(listeners, counts, now)
+        return listeners
 
     def _read_memory(self, cgroups: ContainerCgroups, now: float) -> None:
         self._memory_read_at = now
