@@ -33,7 +33,6 @@ lazy from meshnet.features.kubernetes.service_watch import ServiceWatch as Servi
 lazy from meshnet.settings.core import OWNER, TOKENS
 
 SERVICE_ACCOUNT_DIR = Path("/var/run/secrets/kubernetes.io/serviceaccount")
-_EXTRA_MODULES = ("msgspec", "yaml")
 
 
 def _parse_namespace(text: str) -> tuple[str, ...]:
@@ -128,7 +127,7 @@ def _check_settings(settings: Settings) -> None:
                 raise ConfigError(f"{each.option} requires {NODE_NAME.option}: set both or neither")
     elif given := [each for each in (OWNER, *TOKENS) if settings[each] is not None]:
         raise ConfigError(f"{given[0].option} cannot be used: {NOT_LOCKABLE}; remove it")
-    elif not all(map(find_spec, _EXTRA_MODULES)):
+    elif not find_spec("yaml"):
         raise ConfigError(
             f"{NODE_NAME.option} requires the API client: "
             "run pip install 'meshnet-ethernet[kubernetes]'"
