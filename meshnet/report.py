@@ -553,6 +553,13 @@ class Reloaded(TypedDict):
     warnings: list[str]
 
 
+class AppliedChange(TypedDict):
+    """What a write does to one declared object, such as a route."""
+
+    name: str
+    action: Literal["added", "changed", "unchanged"]
+
+
 def describe_role(role: Role) -> str:
     """Return a role as the complement of "this host is"."""
     return {"admin": "an admin", "member": "a member", "none": "not admitted"}.get(role, role)

@@ -52,6 +52,7 @@ from meshnet.features.services.model import (
     ServicePort,
 )
 from meshnet.formation import Formation
+from meshnet.report import AppliedChange
 from meshnet.store.journal import FileJournal
 from meshnet.wire.fragmentation import FragmentReassembler
 from meshnet.wire.key_lifetime import KeyLifetime
@@ -61,6 +62,7 @@ from meshnet.wire.trains import TrainReassembler
 
 __all__ = [
     "Answer",
+    "AppliedChange",
     "Backend",
     "ChangeReport",
     "CutReport",

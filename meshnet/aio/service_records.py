@@ -23,7 +23,7 @@ ADMIN_ACTION = "create, change, publish or remove a service"
 """The argument of `Mesh.require_admin` for a commanded service."""
 # The adoption follows a lock at once.
 _ADOPTION_TIMEOUT_S = 5.0
-# As long as a change of the services waits.
+# Enough for the first anti-entropy exchange.
 _SYNC_TIMEOUT_S = 5.0
 
 
@@ -84,9 +84,9 @@ class ServiceRecords:
             await self._split.wait()
             await self._commanded.wait_merged()
 
-    async def require_admin(self) -> None:
+    async def require_admin(self, action: str = ADMIN_ACTION) -> None:
         """Raise MembershipError or DeliveryError unless this host can write commanded services."""
-        self._mesh.require_admin(ADMIN_ACTION)
+        self._mesh.require_admin(action)
         try:
             if self._mesh.is_locked:
                 await asyncio.wait_for(self._split.wait(), _ADOPTION_TIMEOUT_S)
@@ -95,10 +95,11 @@ class ServiceRecords:
             text += "was locked: see `meshnet status`"
             raise DeliveryError(text, code=DeliveryError.NOT_SYNCED) from None
 
-    async def prepare_write(self, action: str, *, force: bool) -> None:
-        """Wait until the records are current, and check that this host may perform ``action``.
+    async def wait_synced(self, *, force: bool) -> None:
+        """Wait briefly for the first sync. Without ``force``, raise DeliveryError if it fails.
 
-        Raises as `require_admin` does, and without ``force`` DeliveryError if it has not synced.
+        An update by a peer that was restored from a backup would otherwise retract the updates
+        that the backup lacks.
         """
         if self.awaits_sync:
             with contextlib.suppress(TimeoutError):
@@ -107,9 +108,6 @@ class ServiceRecords:
             text = "nothing was changed, because this peer has not synced with the mesh since it "
             text += "started, and its state may be outdated: try again, or use --force"
             raise DeliveryError(text, code=DeliveryError.NOT_SYNCED)
-        self._mesh.require_admin(action)
-        await self.require_admin()
-        await self.wait_merged()
 
     async def write(self, put: Mapping[str, bytes], remove: Collection[str]) -> None:
         """Write as `RecordStore.write` does. A service's VIPs precede and outlast its options."""

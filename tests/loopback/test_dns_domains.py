@@ -9,9 +9,8 @@ from loopback.test_backup import apply, assert_refused, export, run_with_node, w
 from loopback.test_dns_forwarding import drop_query, respond_with, send_query, server
 from loopback.test_locked_mesh import PSK, until, with_site
 
-from meshnet.aio.service_records import ServiceRecords
 from meshnet.errors import MembershipError, MeshError
-from meshnet.features.dns.domains import DomainTable
+from meshnet.features.dns.domains import DomainStore, parse_servers
 from meshnet.features.dns.server import forwarder
 from meshnet.ids import SERVICES
 from support.names import Upstream, free_port
@@ -122,20 +121,20 @@ def test_domain_of_a_later_release_has_no_servers_and_stops_an_export(tmp_path):
 
 @with_site
 async def test_lock_keeps_the_domains_and_only_admins_change_them(site):
-    admin, table = await site.start("admin", psk=PSK), DomainTable()
-    following = asyncio.create_task(table.follow(admin))
+    admin = await site.start("admin", psk=PSK)
+    table, last = DomainStore(admin), [("last.example", parse_servers(["192.168.1.53"]))]
+    following = asyncio.create_task(table.follow())
     await write(admin, RECORD % b"", SERVICES, "domain:office.example")
     await admin.lock()
     member = await site.join("member", admin)
-    async with ServiceRecords(member, DomainTable().update) as store:
+    async with DomainStore(member) as store:
         with pytest.raises(MembershipError):
-            await store.prepare_write("forward", force=False)
+            await store.apply(last)
     for domain, more in ("one.example", b""), ("two.example", b',"declared":true'):
         await write(member, RECORD % more, SERVICES, f"domain:{domain}")
     await member.wait_replicated()
-    async with ServiceRecords(admin, DomainTable().update) as store:
-        await store.prepare_write("forward", force=False)
-        await store.write({"domain:last.example": RECORD % b""}, ())
-    await until(lambda: "last.example" in table.servers)
-    assert table.servers.keys() == {"office.example", "last.example"}
+    async with DomainStore(admin) as store:
+        await store.apply(last)
+    await until(lambda: "last.example" in table.list_names())
+    assert set(table.list_names()) == {"office.example", "last.example"}
     following.cancel()

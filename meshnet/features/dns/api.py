@@ -389,7 +389,7 @@ async def _generate_events(node: Node, service: DnsService) -> AsyncGenerator[by
     async with AsyncExitStack() as stack:
         feed = ChangeFeed(service.channels, (), node.settings[IPV6_RANGE], node.settings[DOMAIN])
         await stack.enter_async_context(feed)
-        stack.enter_context(service.domains.on_change.subscribe(feed.wake))
+        stack.enter_context(service.domains.on_change.subscribe(lambda _: feed.wake()))
         stack.enter_context(service.on_watch.subscribe(feed.wake))
         while True:
             is_first = sent_settings is None

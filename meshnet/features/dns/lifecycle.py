@@ -79,7 +79,7 @@ async def run_feature(node: Node) -> AsyncIterator[Parts]:
 
     async def reload() -> None:
         if _is_used(node):
-            (await shared.start()).domains.on_change.emit()
+            (await shared.start()).domains.on_change.emit(())
 
     work = None if node.settings[NO_DNS] else _work(node)
     routes = bind_routes(_ROUTES, node)

@@ -134,19 +134,20 @@ class Resolver(Names):
 
         ``create_socket`` provides the sockets for the servers of the forwarded domains.
         """
-        from meshnet.features.dns.domains import DomainTable
+        from meshnet.features.dns.domains import DomainStore
         from meshnet.features.dns.server.forwarder import Forwarder
         from meshnet.features.dns.server.listener import Listener
         from meshnet.features.dns.server.lookups import LookupTracker
         from meshnet.features.dns.server.zone import Zone
 
         self._zone = Zone(self._index, self._domain, TTL.default, Counter())
-        forwarder, domains, tasks = Forwarder(), DomainTable(), Tasks("dns")
+        forwarder, domains, tasks = Forwarder(), DomainStore(self.mesh), Tasks("dns")
         listener = Listener(self._zone, forwarder, LookupTracker())
         listener.allow(["0.0.0.0/0"])
 
-        def configure() -> None:
-            servers = {d: [(str(a), p) for a, p in each] for d, each in domains.servers.items()}
+        def configure(_changed: object) -> None:
+            found = domains.collect_servers().items()
+            servers = {domain: [(str(a), p) for a, p in each] for domain, each in found}
             forwarder.set_domains(servers, create_socket)
 
         async def answer() -> None:
@@ -155,7 +156,7 @@ class Resolver(Names):
 
         self._stack.enter_context(domains.on_change.subscribe(configure))
         self._stack.push_async_callback(tasks.cancel_all)
-        tasks.spawn(domains.follow(self.mesh))
+        tasks.spawn(domains.follow())
         tasks.spawn(answer())
 
     async def _catch_up(self) -> None:

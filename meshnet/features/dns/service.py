@@ -34,7 +34,7 @@ from meshnet.features.dns import (
     Lookup,
     socket_store,
 )
-from meshnet.features.dns.domains import MAX_DOMAINS, DomainTable, format_servers
+from meshnet.features.dns.domains import MAX_DOMAINS, DomainStore, format_servers
 from meshnet.features.dns.rules import (
     UNTRANSLATED,
     build_counter_table_id,
@@ -273,7 +273,7 @@ async def open_service(node: Node) -> AsyncIterator[DnsService]:
     firewall = await node.shared(provide_firewall).start() if node.mesh.interface else None
     async with NameChannels(node.mesh) as channels:
         service, tasks = DnsService(node, channels, firewall), Tasks("dns")
-        tasks.spawn(service.domains.follow(node.mesh))
+        tasks.spawn(service.domains.follow())
         try:
             yield service
         finally:
@@ -288,7 +288,7 @@ class DnsService:
     ) -> None:
         self._node = node
         self.channels = channels
-        self.domains = DomainTable()
+        self.domains = DomainStore(node.mesh)
         self.on_failed_lookup: Signal[[str, str, str, int], None] = Signal()
         """Emits the client's overlay address or "", the name, the code and a count."""
         self.watched: tuple[int, frozenset[str]] | None = None
@@ -367,14 +367,15 @@ class DnsService:
             self._is_server_needed.set()
         watcher = ChangeWatcher(lambda changes: changes.addresses)
         await self.domains.is_loaded.wait()
-        with watcher, self.domains.on_change.subscribe(watcher.wake):
+        with watcher, self.domains.on_change.subscribe(lambda _: watcher.wake()):
             async for self._host_addresses in poll(host_addresses, watcher):
                 await self.reconcile()
                 release_inherited_sockets()
                 # Until the firewall's first pass, later features have not declared their rules.
                 if self._firewall is not None and self._firewall.interfaces is not None:
                     await self._apply_rules()
-                accepted = sorted(filter(self.accepts_domain, self.domains.servers))[:MAX_DOMAINS]
+                domains = self.domains.list_names()
+                accepted = sorted(filter(self.accepts_domain, domains))[:MAX_DOMAINS]
                 update = asyncio.to_thread(self._configure_host, self._overlay_sockets, accepted)
                 await wait_shielded(asyncio.ensure_future(update))
         raise AssertionError("poll never returns")
@@ -473,7 +474,7 @@ class DnsService:
             "upstreams": [[str(address), port] for address, port in settings[UPSTREAM]],
             "domains": {
                 domain: [[str(each.address), each.port] for each in servers if self.may_query(each)]
-                for domain, servers in self.domains.servers.items()
+                for domain, servers in self.domains.collect_servers().items()
             },
             "allowed": sorted(map(str, allowed)),
         }

@@ -108,11 +108,7 @@ async def apply_routes(node: Node, request: Request) -> dict[str, Any]:
     """Validate all routes of a backup, and then add or replace them."""
     body, router = request.read(_ApplyRequest), await node.shared(provide_router).start()
     routes = [build_route(r.prefix, r.via, masquerade=not r.no_masquerade) for r in body.routes]
-    before, changes = {each.prefix: each for each in router.routes.list_routes()}, []
-    await router.routes.apply(routes, dry_run=body.dry_run, force=body.force)
-    for route in routes:
-        action = {None: "added", route: "unchanged"}.get(before.get(route.prefix), "changed")
-        changes.append({"name": str(route.prefix), "action": action})
+    changes = await router.routes.apply(routes, dry_run=body.dry_run, force=body.force)
     # A backup may be restored before its gateways have joined.
     warnings = [
         f"the route to {route.prefix} has the gateway {name!r}, but no host has that nickname"

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from ipaddress import ip_network
 
 from meshnet.features.firewall import parse_network
-from meshnet.ids import ROUTE_KEY_PREFIX, Network
+from meshnet.ids import Network
 from meshnet.linux.routing.routes import MIN_NETWORK_PREFIX
 from meshnet.values import Value
 from meshnet.wire.cursor import MAX_NICKNAME_BYTES
@@ -57,25 +57,20 @@ def find_overlap(prefix: Network, networks: Iterable[Network]) -> Network | None
     return next(filter(prefix.overlaps, networks), None)
 
 
-def format_key(prefix: Network) -> str:
-    """Return the name of a route's record."""
-    return f"{ROUTE_KEY_PREFIX}{prefix}"
-
-
 def pack_route(route: SubnetRoute) -> bytes:
     """Encode a route's record."""
     fields = {"via": route.via, "masquerade": route.masquerade}
     return json.dumps(fields, ensure_ascii=False, separators=(",", ":")).encode()
 
 
-def parse_route(key: str, record: bytes) -> SubnetRoute | None:
+def parse_route(prefix: str, record: bytes) -> SubnetRoute | None:
     """Decode any record without raising. Return None unless it is a valid route."""
     try:
         match json.loads(record):
             # Every member of a locked mesh may write a record that has `declared`.
             case {"via": list(via), "masquerade": bool(flag), **rest} if "declared" not in rest:
-                route = build_route(key.removeprefix(ROUTE_KEY_PREFIX), via, masquerade=flag)
-                return route if format_key(route.prefix) == key else None
+                route = build_route(prefix, via, masquerade=flag)
+                return route if str(route.prefix) == prefix else None
     except ValueError, RecursionError:
         pass
     return None

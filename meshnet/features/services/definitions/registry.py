@@ -14,7 +14,7 @@ from meshnet.aio.service_records import ServiceRecords
 from meshnet.aio.shield import wait_shielded
 from meshnet.aio.tasks import Tasks, iter_cooperatively, watch_events
 from meshnet.crdt.record_map import RecordMap
-from meshnet.errors import ConfigError, DeliveryError
+from meshnet.errors import ConfigError
 from meshnet.events import ChannelChanged, PeerReachable, PeerRelayed
 from meshnet.features.endpoints import Entry, Slot
 from meshnet.features.ipam import BOOK, SERVICE_PREFIX, Addresses, AddressInUse
@@ -41,8 +41,6 @@ MAX_HOST_BYTES = 15 * 1024 * 1024
 """Leaves 1 MiB of a host's fragment for changes and removals."""
 MAX_CHANNEL_BYTES = 48 * 1024 * 1024
 """Leaves most of the 128 MiB that all channels share to the endpoints, IPAM and the policies."""
-# Enough for the first anti-entropy exchange.
-_SYNC_TIMEOUT_S = 5.0
 # A lost VIP is replaced within this time, unless the range is exhausted.
 _NO_VIP_GRACE_S = 10.0
 
@@ -180,21 +178,8 @@ class Registry:
         return True
 
     async def wait_synced(self, *, force: bool) -> None:
-        """Wait briefly for the first sync. Without ``force``, raise DeliveryError if it fails.
-
-        An update by a peer that was restored from a backup would otherwise retract the updates
-        that the backup lacks.
-        """
-        if self._store.awaits_sync:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_SYNC_TIMEOUT_S):
-                    await self._mesh.wait_synced()
-        if self._store.awaits_sync and not force:
-            raise DeliveryError(
-                "nothing was changed, because this peer has not synced with the mesh since it "
-                "started, and its services may be outdated: try again, or use --force",
-                code=DeliveryError.NOT_SYNCED,
-            )
+        """Wait and raise as `ServiceRecords.wait_synced` does, and then index all records."""
+        await self._store.wait_synced(force=force)
         if self._store.is_behind:
             await self._store.wait_merged()
         await self._index_backlog()
