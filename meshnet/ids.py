@@ -103,6 +103,8 @@ ROUTE_KEY_PREFIX = "route:"
 """Starts the name of a subnet route's record in those channels, which no service's name can do."""
 DOMAIN_KEY_PREFIX = "domain:"
 """The same for a forwarded DNS domain."""
+NAME_KEY_PREFIX = f"{DOMAIN_KEY_PREFIX}/"
+"""The same for a static DNS record. Release 0.5 skips it as no domain, but would warn of others."""
 NON_SERVICE_KEY_PREFIXES = ROUTE_KEY_PREFIX, DOMAIN_KEY_PREFIX
 """All such prefixes."""
 

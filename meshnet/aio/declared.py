@@ -10,11 +10,12 @@ import asyncio
 import contextlib
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterable, Mapping
+from itertools import batched
 from typing import TYPE_CHECKING, ClassVar, Self
 
 from meshnet.aio.mesh import Mesh
 from meshnet.aio.shared_records import is_shared_record
-from meshnet.aio.tasks import wait_first
+from meshnet.aio.tasks import iter_cooperatively, wait_first
 from meshnet.errors import MeshError
 from meshnet.ids import SERVICE_CHANNELS
 from meshnet.report import AppliedChange
@@ -22,6 +23,9 @@ from meshnet.signals import Signal
 
 if TYPE_CHECKING:
     from meshnet.aio.service_records import ServiceRecords
+
+# A larger write would delay frames. All routes, or all domains, fit into one.
+_BATCH_OBJECTS = 256
 
 
 class DeclaredStore[T](ABC):
@@ -59,6 +63,8 @@ class DeclaredStore[T](ABC):
         """Emits the names of the objects that may have changed."""
         self.is_loaded = asyncio.Event()
         """Set once `follow` has read the records that this peer has."""
+        self.revision = 0
+        """Increases with each change."""
         self._mesh = mesh
         self._records: dict[str, bytes] = {}
         self._parsed: dict[str, T | None] = {}
@@ -76,7 +82,7 @@ class DeclaredStore[T](ABC):
 
     async def follow(self) -> None:
         """Keep the store current until cancelled, but open no channel that does not exist."""
-        if not any(self._mesh.has_channel(*each) for each in SERVICE_CHANNELS):
+        if not self._has_channel:
             self.is_loaded.set()
         try:
             with contextlib.suppress(MeshError):  # The services report an unreadable channel.
@@ -86,6 +92,15 @@ class DeclaredStore[T](ABC):
             await asyncio.Event().wait()
         finally:
             await self.__aexit__()
+
+    @property
+    def is_behind(self) -> bool:
+        """True while this host has received updates that the store does not show yet."""
+        return self._channels.is_behind if self._channels else self._has_channel
+
+    @property
+    def _has_channel(self) -> bool:
+        return any(self._mesh.has_channel(*each) for each in SERVICE_CHANNELS)
 
     def list_names(self) -> list[str]:
         """Return the names of all records, including those that this release cannot read."""
@@ -101,10 +116,15 @@ class DeclaredStore[T](ABC):
         """Wait until the store includes all updates that this host has received."""
         await (await self._open()).wait_merged()
 
+    async def wait_synced(self, *, force: bool = False) -> None:
+        """Wait briefly for the first sync. Without ``force``, raise DeliveryError if it fails."""
+        await (await self._open()).wait_synced(force=force)
+        await self.wait_merged()
+
     async def apply(
         self, objects: Iterable[tuple[str, T]], *, dry_run: bool = False, force: bool = False
     ) -> list[AppliedChange]:
-        """Add or replace all ``objects``, which are pairs of a name and a value, or none.
+        """Validate all ``objects``, which are pairs of a name and a value, and then store them.
 
         It reads them after the sync, so a generator can validate them against the mesh's state.
         Raises ValueError if they exceed the limit, and MembershipError in a locked mesh unless this
@@ -112,7 +132,7 @@ class DeclaredStore[T](ABC):
         """
         channels = await self._prepare_write(force=force)
         wanted: dict[str, T] = {}
-        for name, value in objects:
+        async for name, value in iter_cooperatively(objects):
             if name in wanted:
                 raise ValueError(f"the {self.noun} {name} is repeated: remove one entry")
             wanted[name] = value
@@ -120,10 +140,11 @@ class DeclaredStore[T](ABC):
         if len(self._records) + len(added) > self.limit:
             raise ValueError(f"a mesh can have {self.limit} {self.noun}s: remove some")
 
-        changes = [self._describe_change(name, value) for name, value in wanted.items()]
-        if not dry_run:
-            put = {self.prefix + name: self.pack(value) for name, value in wanted.items()}
-            await channels.write(put, ())
+        changes = []
+        for batch in batched(wanted.items(), _BATCH_OBJECTS, strict=False):
+            changes += [self._describe_change(name, value) for name, value in batch]
+            if not dry_run:
+                await channels.write({self.prefix + name: self.pack(v) for name, v in batch}, ())
         return changes
 
     async def remove(self, names: Collection[str], *, force: bool = False) -> None:
@@ -140,8 +161,8 @@ class DeclaredStore[T](ABC):
         return {"name": name, "action": "unchanged" if before == value else "changed"}
 
     async def _prepare_write(self, *, force: bool) -> ServiceRecords:
+        await self.wait_synced(force=force)
         channels = await self._open()
-        await channels.wait_synced(force=force)
         await channels.require_admin(f"add, change or remove a {self.noun}")
         await channels.wait_merged()
         return channels
@@ -168,4 +189,5 @@ class DeclaredStore[T](ABC):
             else:
                 self._records.pop(name, None)
         if names:
+            self.revision += 1
             self.on_change.emit(names)

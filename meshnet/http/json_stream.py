@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Mapping
 from itertools import batched
 
 from meshnet.errors import DeliveryError, MembershipError, StateError
@@ -39,22 +40,29 @@ def stream_report[T](
     """Stream the report of a route's handler, and raise Refused for its errors."""
 
     async def handle(node: T, request: Request) -> object:
-        try:
+        with translate_errors():
             return stream_json(await handler(node, request))
-        except MembershipError as error:
-            raise Refused(FORBIDDEN, str(error), error.code) from None
-        except ValueError as error:
-            raise Refused(BAD_REQUEST, str(error)) from None
-        except TimeoutError as error:
-            raise Refused(BUSY, str(error) or "the request timed out; try again") from None
-        except StateError as error:
-            raise Refused(CONFLICT, f"cannot store the change: {error}", "not_kept") from None
-        except DeliveryError as error:
-            if error.code != DeliveryError.NOT_SYNCED:
-                raise
-            raise Refused(CONFLICT, str(error), error.code) from None
 
     return handle
+
+
+@contextlib.contextmanager
+def translate_errors() -> Iterator[None]:
+    """Raise Refused for the errors with which the mesh refuses a change."""
+    try:
+        yield
+    except MembershipError as error:
+        raise Refused(FORBIDDEN, str(error), error.code) from None
+    except ValueError as error:
+        raise Refused(BAD_REQUEST, str(error)) from None
+    except TimeoutError as error:
+        raise Refused(BUSY, str(error) or "the request timed out; try again") from None
+    except StateError as error:
+        raise Refused(CONFLICT, f"cannot store the change: {error}", "not_kept") from None
+    except DeliveryError as error:
+        if error.code != DeliveryError.NOT_SYNCED:
+            raise
+        raise Refused(CONFLICT, str(error), error.code) from None
 
 
 async def _encode(report: Mapping[str, object]) -> AsyncGenerator[bytes]:

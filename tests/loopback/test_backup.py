@@ -250,7 +250,7 @@ def test_disabled_features_refuse_only_their_own_entries(tmp_path):
 
 
 @pytest.mark.slow
-def test_member_exports_everything_but_applies_only_names(tmp_path):
+def test_member_exports_everything_but_applies_nothing(tmp_path):
     async def test():
         async with asyncio.timeout(60), AsyncExitStack() as stack:
             admin = await stack.enter_async_context(local_mesh(nickname="admin"))
@@ -265,9 +265,8 @@ def test_member_exports_everything_but_applies_only_names(tmp_path):
             site = Site(tmp_path, stack)
             await site.wait_for("policy show", lambda report: report["policies"])
             assert tomllib.loads((await export(site))["policies"]) == tomllib.loads(POLICY)
-            for texts in {"policies": POLICY}, {"policies": "", "services": WEB}:
+            for texts in {"policies": POLICY}, {"policies": "", "services": WEB}, {"services": ""}:
                 assert (await assert_refused(site, names=NAME, **texts)).code == "not_admin"
-            assert list_actions(await apply(site, services="")) == {"added"}
 
     asyncio.run(test())
 

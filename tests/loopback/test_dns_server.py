@@ -60,7 +60,7 @@ def test_added_names_are_served_and_survive_server_and_node_restarts(tmp_path):
         assert server.type("remove", "DB", "192.168.1.6").stdout == "192.168.1.6\n"
         assert server.type("lookup", "db").stdout == "192.168.1.5\n"
         assert server.type("lookup", "192.168.1.5").stdout == "db\n"
-        assert server.type("list").stdout.split()[5:] == ["db", "192.168.1.5", "added", "one", "ok"]
+        assert server.type("list").stdout.split()[5:] == ["db", "192.168.1.5", "added", "-", "ok"]
         assert "web not found" in get_error_line(server.type("lookup", "web"), 1)
         assert "192.168.1.6 is an address" in get_error_line(
             server.type("add", "192.168.1.6", "db"), 1

@@ -7,7 +7,9 @@ from support.stored_features import STORED_FEATURES
 from support.tree import PACKAGE
 
 # A feature stores state if it opens a channel or a store of records, or uses the state directory.
-_STORAGE = re.compile(r"\.channel\(|\bRecordStore\b|\bServiceRecords\b|\bSTATE_DIR\b")
+_STORAGE = re.compile(
+    r"\.channel\(|\bRecordStore\b|\bServiceRecords\b|\bDeclaredStore\b|\bSTATE_DIR\b"
+)
 # It needs an API server and cannot be locked, so the tier `kubernetes` tests it.
 _TESTED_ON_A_CLUSTER = {"kubernetes"}
 

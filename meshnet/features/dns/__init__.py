@@ -2,7 +2,8 @@
 
 `sources` reads the names from the mesh, and `index` resolves them for library users (`names`) and
 the `server` process. The node binds the server's sockets and starts it (`service`), and directs
-local clients to it (`rules`); see docs/guides/dns.md. Some `domains` have their own servers.
+local clients to it (`rules`); see docs/guides/dns.md. Some `domains` have their own servers. The
+`registrar` changes the `static` records.
 
 - Offers: the server's domain and address; `ACCEPT_DOMAINS`, for a join command;
   `provide_dns_service`, whose service starts the server for containers and emits failed look-ups,
@@ -56,7 +57,9 @@ else:
     )
 
 ADDED_NAMES = ChannelId("names", "endpoint-table")
-"""The channel in which hosts publish manually added names."""
+"""The channel in which peers publish the added names that depend on them (`Names.add`)."""
+COPIED_NAMES = ChannelId("copied-names", "endpoint-table")
+"""The channel that marks the addresses in `ADDED_NAMES` that are copies of static records."""
 
 DEFAULT_DOMAIN = "mesh.internal"
 PORT = 53

@@ -11,7 +11,6 @@ from typing import Literal, TypedDict
 from meshnet.aio import clock
 from meshnet.aio.tasks import iter_cooperatively
 from meshnet.containers.selectors import strip_host
-from meshnet.errors import StateError
 from meshnet.feature import Node
 from meshnet.features.dns import DOMAIN, MERGE_HOSTS, NO_DNS, UNSCOPED, provide_dns_service
 from meshnet.features.dns.change_feed import ChangeFeed
@@ -22,6 +21,7 @@ from meshnet.features.dns.changes import (
 )
 from meshnet.features.dns.index import NameIndex, State
 from meshnet.features.dns.records import (
+    ADDED,
     MESH_WIDE,
     NO_HOST,
     SERVICE,
@@ -30,14 +30,16 @@ from meshnet.features.dns.records import (
     build_scope,
     parse_name_record,
 )
+from meshnet.features.dns.registrar import provide_registrar
 from meshnet.features.dns.service import DISABLED_MESSAGE, DnsService, LookupBatch, ServerState
 from meshnet.features.dns.service_table import parse_derived_name
-from meshnet.features.dns.sources import NameChannels
+from meshnet.features.dns.sources import NameChannels, is_bound_to_host
+from meshnet.features.dns.static import drop_zone
 from meshnet.features.endpoints import Entry, endpoints_of
 from meshnet.features.ipam import IPV6_RANGE, PORT_ID_PREFIX
 from meshnet.hostnames import MAX_NAME_CHARACTERS, check_not_loopback, split_labels, strip_domain
-from meshnet.http.json_stream import stream_json, stream_rows
-from meshnet.http.messages import BAD_REQUEST, CONFLICT, Refused, Request, Stream
+from meshnet.http.json_stream import stream_json, stream_rows, translate_errors
+from meshnet.http.messages import CONFLICT, Refused, Request, Stream
 from meshnet.http.streams import ANEW, EVENT_STREAM, HEARTBEAT, HEARTBEAT_S, pack_event
 from meshnet.ids import TRANSIENT, Address
 from meshnet.values import Value
@@ -51,9 +53,10 @@ _Handler = Callable[[Node, Request], Awaitable[object]]
 class NameReport(TypedDict):
     """A DNS name and address in an API response. ``kind`` is the endpoint's kind, or ``added``.
 
-    A VIP has the kind ``service`` and no host. The state ``omitted`` marks a record to which others
-    are preferred, and ``stopped`` a tombstone, which has no address. Only the lookup of a name has
-    them, except that a host that cannot balance lists each VIP as omitted.
+    A VIP has the kind ``service``. Like a static record, it has no host. The state ``omitted``
+    marks a record to which others are preferred, and ``stopped`` a tombstone, which has no address.
+    Only the lookup of a name has them, except that a host that cannot balance lists each VIP as
+    omitted.
     """
 
     name: str
@@ -78,6 +81,7 @@ class _UpdateRequest(Value):
 
     name: str
     targets: tuple[str, ...] = ()
+    force: bool = False
 
 
 class _SavedName(Value):
@@ -89,7 +93,6 @@ class _ApplyRequest(Value):
     names: tuple[_SavedName, ...] = ()
     dry_run: bool = False
     force: bool = False
-    """Every ``apply`` route accepts this flag. Names have no check for it to override."""
 
 
 def _translate_errors(handler: _Handler) -> _Handler:
@@ -98,12 +101,8 @@ def _translate_errors(handler: _Handler) -> _Handler:
     async def handle(node: Node, request: Request) -> object:
         if node.settings[NO_DNS]:
             raise Refused(CONFLICT, DISABLED_MESSAGE, "no_dns")
-        try:
+        with translate_errors():
             return await handler(node, request)
-        except StateError as error:
-            raise Refused(CONFLICT, f"cannot change the name: {error}", "not_kept") from None
-        except ValueError as error:
-            raise Refused(BAD_REQUEST, str(error)) from None
 
     return handle
 
@@ -169,13 +168,20 @@ async def _load_index(node: Node, needles: Collection[bytes]) -> NameIndex:
     """Return an index of the hosts, and of the records whose encoding contains a needle."""
     index = NameIndex()
     index.apply(_build_policy(node))
-    async with (
-        NameChannels(node.mesh) as channels,
-        ChangeFeed(channels, needles, node.settings[IPV6_RANGE], node.settings[DOMAIN]) as feed,
-    ):
+    async with _create_feed(node, await _open_channels(node), needles) as feed:
         async for change in feed.changes():
             index.apply(change)
     return index
+
+
+async def _open_channels(node: Node) -> NameChannels:
+    channels = (await node.shared(provide_registrar).start()).channels
+    await channels.wait_until_loaded()
+    return channels
+
+
+def _create_feed(node: Node, channels: NameChannels, needles: Collection[bytes]) -> ChangeFeed:
+    return ChangeFeed(channels, needles, node.settings[IPV6_RANGE], node.settings[DOMAIN])
 
 
 def _build_policy(node: Node) -> ResolutionPolicy:
@@ -190,10 +196,7 @@ async def _list_records(node: Node) -> Iterator[NameReport]:
         is_omitted = record.kind == SERVICE and not index.can_balance
         return "omitted" if is_omitted else index.get_state(record, address)
 
-    async with (
-        NameChannels(node.mesh) as channels,
-        ChangeFeed(channels, (), node.settings[IPV6_RANGE], node.settings[DOMAIN]) as feed,
-    ):
+    async with _create_feed(node, await _open_channels(node), ()) as feed:
         async for change in feed.changes():
             if not isinstance(change, HostRecords):
                 index.apply(change)  # Reachability and ownership arrive first.
@@ -241,9 +244,10 @@ async def add_name(node: Node, request: Request) -> object:
     if not body.targets:
         raise ValueError("specify an address, or a container attached to this host")
     addresses, containers = _resolve_targets(node, body.targets)
-    service = await node.shared(provide_dns_service).start()
     if addresses:
-        await service.channels.add(name, addresses)
+        registrar = await node.shared(provide_registrar).start()
+        await registrar.add({name: addresses}, force=body.force)
+    service = await node.shared(provide_dns_service).start()
     for entry in containers:
         await _set_container_name(node, entry.id, name, present=True)
     await service.reconcile()
@@ -258,24 +262,29 @@ async def add_name(node: Node, request: Request) -> object:
 
 @_translate_errors
 async def remove_name(node: Node, request: Request) -> object:
-    """Remove this host's records of a name, or those of the given targets."""
+    """Remove a name's static records and this host's others, or those of the given targets."""
     body = request.read(_UpdateRequest)
     name = strip_domain(body.name, node.settings[DOMAIN])
     addresses, containers = _resolve_targets(node, body.targets)
-    async with NameChannels(node.mesh) as channels:
-        removed = await channels.remove(name, addresses if body.targets else None)
-        was_reserved = not body.targets and await channels.release(name)
+    channels, unwanted = await _open_channels(node), addresses if body.targets else None
+    registrar = await node.shared(provide_registrar).start()
+    removed = await registrar.remove(name, unwanted, force=body.force)
+    removed += await channels.remove(name, unwanted)
+    was_reserved = not body.targets and await channels.release(name)
     for entry in containers if body.targets else _list_containers(node):
         if name.lower() in map(str.lower, entry.names):
             await _set_container_name(node, entry.id, name, present=False)
             removed += entry.addresses
-    if removed or was_reserved:
-        return _build_result(node, name, removed)
+
+    result = _build_result(node, name, removed)
     remaining = [row for row in await look_up_name(node, name) if row["address"]]
-    locations = sorted(set(map(_describe_location, remaining)))
-    detail = f"it has {', '.join(locations[:_MAX_SHOWN])}" if locations else "the name is unknown"
-    warning = f"no record of {name} was removed: {detail}"
-    return _build_result(node, name, removed) | {"warnings": [warning]}
+    added = [row for row in remaining if row["kind"] == ADDED and row["peer"]]
+    if not (removed or was_reserved):
+        detail = f"it has {_describe_locations(remaining)}" if remaining else "the name is unknown"
+        result["warnings"] = [f"no record of {name} was removed: {detail}"]
+    elif added:
+        result["warnings"] = [f"{name} still has {_describe_locations(added)}: remove it there"]
+    return result
 
 
 async def export_names(node: Node, _request: Request) -> object:
@@ -284,9 +293,13 @@ async def export_names(node: Node, _request: Request) -> object:
     if not mesh.has_synced and (mesh.is_syncing or len(mesh.nicknames()) > 1):
         omissions.append("this host has not synced with the mesh since it started")
     capabilities = mesh.get_capabilities()
-    hosts = [peer for peer in mesh.nicknames() if not capabilities.get(peer, 0) & TRANSIENT]
-    async with NameChannels(mesh) as channels:
-        added = await channels.collect_added(hosts)
+    hosts = {peer for peer in mesh.nicknames() if not capabilities.get(peer, 0) & TRANSIENT}
+    channels, added = await _open_channels(node), dict[str, set[Address]]()
+    async for host, entry in iter_cooperatively(channels.iter_added()):
+        if host is None or host in hosts:
+            added.setdefault(entry.id, set()).update(entry.addresses)
+    unreadable = (key for key in channels.static.list_names() if not channels.static.get(key))
+    omissions += (f"this release cannot read the static DNS record {key!r}" for key in unreadable)
     rows = [
         {"name": name, "addresses": sorted(map(str, added[name]))}
         async for name in iter_cooperatively(sorted(added))
@@ -296,26 +309,29 @@ async def export_names(node: Node, _request: Request) -> object:
 
 @_translate_errors
 async def apply_names(node: Node, request: Request) -> object:
-    """Validate all names of a backup, and then add the addresses that no reachable host serves."""
+    """Validate all names of a backup, and then add the static records that are missing."""
     body, mesh = request.read(_ApplyRequest), node.mesh
+    channels, reachable = await _open_channels(node), {mesh.name, *mesh.connected_peers()}
+    # A running program's address must not become permanent. One that 0.5 has stored must.
+    served = {
+        (entry.id, address)
+        async for host, entry in iter_cooperatively(channels.iter_added())
+        if host is None or (host in reachable and is_bound_to_host(entry))
+        for address in entry.addresses
+    }
     missing: dict[str, list[Address]] = {}
-    changes = []
-    async with NameChannels(mesh) as channels:
-        served = await channels.collect_added([mesh.name, *mesh.connected_peers()])
-        async for saved in iter_cooperatively(body.names):
-            name = _parse_new_name(node, saved.name).lower()
-            if name in missing or not saved.addresses:
-                raise ValueError(f"list the name {name} once, with at least one address")
-            addresses = map(ip_address, saved.addresses)
-            missing[name] = [each for each in addresses if each not in served.get(name, ())]
-            if missing[name]:
-                channels.build_entry(name, missing[name])
-            changes.append({"name": name, "action": "added" if missing[name] else "unchanged"})
-    if any(missing.values()) and not body.dry_run:
-        service = await node.shared(provide_dns_service).start()
-        for name in filter(missing.get, missing):
-            await service.channels.add(name, missing[name])
-        await service.reconcile()
+    async for saved in iter_cooperatively(body.names):
+        name = _parse_new_name(node, saved.name).lower()
+        if name in missing or not saved.addresses:
+            raise ValueError(f"list the name {name} once, with at least one address")
+        missing[name] = [a for a in map(ip_address, saved.addresses) if (name, a) not in served]
+    changes = [{"name": n, "action": "added" if missing[n] else "unchanged"} for n in missing]
+
+    if added := {name: addresses for name, addresses in missing.items() if addresses}:
+        registrar = await node.shared(provide_registrar).start()
+        await registrar.add(added, dry_run=body.dry_run, force=body.force)
+        if not body.dry_run:
+            await (await node.shared(provide_dns_service).start()).reconcile()
     return stream_json({"changes": changes, "warnings": []})
 
 
@@ -327,9 +343,12 @@ def _parse_new_name(node: Node, text: str) -> str:
     return name
 
 
-def _describe_location(row: NameReport) -> str:
-    host = f" at {row['host']}" if row["peer"] else ""
-    return f"{row['address']}{host} ({row['kind']})"
+def _describe_locations(rows: list[NameReport]) -> str:
+    locations = set()
+    for row in rows:
+        host = f" at {row['host']}" if row["peer"] else ""
+        locations.add(f"{row['address']}{host} ({row['kind']})")
+    return ", ".join(sorted(locations)[:_MAX_SHOWN])
 
 
 def _build_result(node: Node, name: str, addresses: list[Address]) -> dict[str, object]:
@@ -347,7 +366,7 @@ def _resolve_targets(node: Node, targets: tuple[str, ...]) -> tuple[list[Address
     addresses, containers = [], []
     for text in (strip_host(each, node.mesh.nicknames()[node.mesh.name]) for each in targets):
         if (address := _try_parse_address(text)) is not None:
-            addresses.append(address)
+            addresses.append(drop_zone(address))
             continue
         found = [
             e for e in _list_containers(node) if e.id == PORT_ID_PREFIX + text or text in e.names
@@ -387,8 +406,7 @@ async def _generate_events(node: Node, service: DnsService) -> AsyncGenerator[by
     sent_watched = None
     await service.domains.is_loaded.wait()
     async with AsyncExitStack() as stack:
-        feed = ChangeFeed(service.channels, (), node.settings[IPV6_RANGE], node.settings[DOMAIN])
-        await stack.enter_async_context(feed)
+        feed = await stack.enter_async_context(_create_feed(node, service.channels, ()))
         stack.enter_context(service.domains.on_change.subscribe(lambda _: feed.wake()))
         stack.enter_context(service.on_watch.subscribe(feed.wake))
         while True:

@@ -18,14 +18,20 @@ from collections.abc import (
     Iterator,
 )
 from ipaddress import IPv6Network, ip_address
-from itertools import chain, count
+from itertools import batched, chain, count
 from typing import NamedTuple, Self
 
 from meshnet.aio import clock
-from meshnet.aio.tasks import Tasks
+from meshnet.aio.tasks import Tasks, iter_cooperatively
 from meshnet.containers.labels import DECLARATION_PREFIX, is_one_off
 from meshnet.events import ChannelChanged, MembersChanged, PeerReachable, PeerRemoved
-from meshnet.features.dns import ADDED_NAMES, DEFAULT_DOMAIN, LocalEndpoint, get_local_containers
+from meshnet.features.dns import (
+    ADDED_NAMES,
+    COPIED_NAMES,
+    DEFAULT_DOMAIN,
+    LocalEndpoint,
+    get_local_containers,
+)
 from meshnet.features.dns.changes import (
     AddressOwners,
     BalancerStatus,
@@ -91,9 +97,12 @@ _DESCRIPTION_TIMEOUT_S = 15
 _MAX_LOADING_S = 30.0
 _ADVERTISED_KEY = "heard"
 _ENDPOINTS, _ALIASES, _ADDED, _STOPPED, _PROVISIONAL = "e", "c", "a", "s", "p"
+_STATIC, _COPIED = "d", "m"
 """The key prefixes of the sources of records."""
 _PROJECT_LABEL = "com.docker.compose.project"
-_RECORD_CHANNELS = CHANNEL, ALIASES, ADDED_NAMES, STOPPED_NAMES
+_RECORD_CHANNELS = CHANNEL, ALIASES, ADDED_NAMES, COPIED_NAMES, STOPPED_NAMES
+# An empty slot of the version 0, from which every written slot differs.
+_UNSENT = bytes(8)
 _PACKED_HOST_KIND = b"\4host"
 # A service that has not appeared by then probably never will, for example for an invalid label.
 MAX_EXPECTATION_S = 5.0
@@ -132,6 +141,7 @@ class ChangeFeed:
         self._tasks = Tasks("dns")
         self._wakeup = asyncio.Event()
         self._changed: set[PeerName] = set()
+        self._changed_static: set[str] = set()
         self._peers = Reachability(self._mesh, lambda p: channels.endpoints.value.has_host(p))
         self._restarting: list[PeerName] = []
         self._owners_changed = True
@@ -164,6 +174,9 @@ class ChangeFeed:
         self._tasks.spawn(self._watch_events())
         self._services.mark_changed(self._catalog.services)
         self._stack.enter_context(self._catalog.on_change.subscribe(self._handle_service_changes))
+        static = self._channels.static
+        self._changed_static.update(static.list_names())
+        self._stack.enter_context(static.on_change.subscribe(self._handle_static_changes))
         self._stack.enter_context(self._local.on_change.subscribe(self._wakeup.set))
         return self
 
@@ -201,7 +214,10 @@ class ChangeFeed:
             await asyncio.sleep(0)
         renamed = self._update_nicknames()
         changed, self._changed = self._changed | renamed, set()
+        async for change in self._diff_static():
+            yield change
         for host in changed:
+            await self._track_copies(host)
             for source, channel in self._sources.items():
                 for entries in self._diff_host(source, channel.value, host, host in renamed):
                     if entries:
@@ -237,6 +253,38 @@ class ChangeFeed:
         self._services.mark_changed(keys)
         self._wakeup.set()
 
+    def _handle_static_changes(self, keys: Collection[str]) -> None:
+        self._changed_static.update(keys)
+        self._wakeup.set()
+
+    async def _diff_static(self) -> AsyncIterator[Change]:
+        keys, self._changed_static = self._changed_static, set()
+        for batch in batched(sorted(keys), _DECODE_BATCH, strict=False):
+            yield HostRecords(NO_HOST, {_STATIC + key: self._encode_static(key) for key in batch})
+            await asyncio.sleep(0)
+
+    def _encode_static(self, key: str) -> list[object] | None:
+        entry = self._channels.get_static_entry(key)
+        if entry is None:
+            return None
+        searched = bytes((len(entry.id),)) + entry.id.encode() + entry.addresses[0].packed
+        if self._needles and not self._has_needle(searched):
+            return None
+        return self._encode(_STATIC, self._mesh.name, entry)
+
+    async def _track_copies(self, host: PeerName) -> None:
+        """Have `_diff_host` repeat the added names of ``host`` whose marks have changed."""
+        slots = self._channels.copied.value.slots_of(host)
+        before = self._sent_slots.pop((_COPIED, host), {})
+        if slots:
+            self._sent_slots[_COPIED, host] = slots
+        if not (sent := self._sent_slots.get((_ADDED, host))):
+            return
+        async for _, slot in iter_cooperatively(slots.items() ^ before.items()):
+            if marks := decode_slot(slot):
+                for key in self._channels.added.value.find_keys(host, marks.id):
+                    sent[key] = _UNSENT
+
     async def _watch_events(self) -> None:
         async for event in self._peers.watch():
             match event:
@@ -261,7 +309,7 @@ class ChangeFeed:
         self._restarting = self._peers.list_restarting(clock.now())
         served = sorted(map(str, self._peers.reachable.union(self._restarting)))
         current: list[Change] = [
-            ServedHosts(served),
+            ServedHosts([NO_HOST, *served]),
             RestartingHosts(sorted(map(str, self._restarting))),
             BalancerStatus(self._catalog.can_balance),
             FollowedRuntimes([name for name, is_on in self._local.is_followed.items() if is_on]),
@@ -345,6 +393,8 @@ class ChangeFeed:
     def _encode(self, source: str, host: PeerName, entry: Entry) -> list[object] | None:
         if source == _STOPPED:
             entry = entry.replaced(kind=STOPPED, addresses=())
+        elif source == _ADDED:
+            entry = self._channels.omit_copies(host, entry)
         entry = _remove_domain(entry, self._domain)
         if self._nicknames is not None:
             entry = _bind_names(entry, self._nicknames.get(host, ""))

@@ -40,7 +40,8 @@ class DomainStore(DeclaredStore[Servers]):
     @staticmethod
     def is_valid_name(domain: str) -> bool:
         with contextlib.suppress(ValueError):
-            return parse_forwarded_domain(domain) == domain
+            # Thousands of static DNS records may share the prefix, so the cheap test comes first.
+            return "/" not in domain and parse_forwarded_domain(domain) == domain
         return False
 
     def collect_servers(self) -> dict[str, Servers]:

@@ -20,7 +20,7 @@ from meshnet.features.dns import (
 from meshnet.features.dns.socket_store import release_inherited_sockets
 from meshnet.features.firewall import provide_dns_usage
 from meshnet.features.ipam import OBSERVED_PREFIX, STATIC, service_of
-lazy from meshnet.features.dns.sources import NameChannels
+lazy from meshnet.features.dns.registrar import provide_registrar
 lazy from meshnet.features.ipam import Addresses
 
 _ROUTES = {
@@ -81,7 +81,7 @@ async def run_feature(node: Node) -> AsyncIterator[Parts]:
         if _is_used(node):
             (await shared.start()).domains.on_change.emit(())
 
-    work = None if node.settings[NO_DNS] else _work(node)
+    work = _work(node)
     routes = bind_routes(_ROUTES, node)
     yield Parts(report=report, routes=routes, work=work, ready=wait_until_ready, reloaded=reload)
 
@@ -103,7 +103,10 @@ def _has_allocations(addresses: Addresses) -> bool:
 async def _work(node: Node) -> None:
     """Run the DNS service once this host itself needs it; other programs may want port 53."""
     shared = node.shared(provide_dns_service)
-    if shared.running is None and not await _has_added_names(node):
+    has_added_names = await _start_registrar(node)
+    if node.settings[NO_DNS]:
+        return
+    if shared.running is None and not has_added_names:
         release_inherited_sockets()
         async with asyncio.TaskGroup() as tasks:
             watching = tasks.create_task(_start_with_first_address(node))
@@ -115,11 +118,12 @@ async def _work(node: Node) -> None:
     await service.run()
 
 
-async def _has_added_names(node: Node) -> bool:
+async def _start_registrar(node: Node) -> bool:
+    """Start the registrar if the mesh has added names, and return True if this host has some."""
     if not node.mesh.has_channel(*ADDED_NAMES):
         return False
-    async with NameChannels(node.mesh) as channels:
-        return bool(channels.list_local_names())
+    registrar = await node.shared(provide_registrar).start()
+    return bool(registrar.channels.list_local_names())
 
 
 async def _start_with_first_address(node: Node) -> None:

@@ -61,7 +61,7 @@ class Names:
         await self._stack.aclose()
 
     async def add(self, name: str, *addresses: Address | str) -> None:
-        """Add IP ``addresses`` to a DNS name, keeping those that it has on this and other hosts.
+        """Add IP ``addresses`` to a DNS name, keeping those that it has here and elsewhere.
 
         They are served while this peer is reachable, and persisted if it has a state directory.
         Raises ConfigError for an invalid address, and StateError on a disk error.

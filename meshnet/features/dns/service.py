@@ -35,6 +35,7 @@ from meshnet.features.dns import (
     socket_store,
 )
 from meshnet.features.dns.domains import MAX_DOMAINS, DomainStore, format_servers
+from meshnet.features.dns.registrar import Registrar, provide_registrar
 from meshnet.features.dns.rules import (
     UNTRANSLATED,
     build_counter_table_id,
@@ -43,7 +44,6 @@ from meshnet.features.dns.rules import (
     choose_translation_target,
 )
 from meshnet.features.dns.socket_store import release_inherited_sockets
-from meshnet.features.dns.sources import NameChannels
 from meshnet.features.firewall import (
     ACCEPT_ROUTES,
     FORWARD_ROUTES,
@@ -271,23 +271,22 @@ async def open_service(node: Node) -> AsyncIterator[DnsService]:
     if node.settings[NO_DNS]:
         raise ConfigError(DISABLED_MESSAGE)
     firewall = await node.shared(provide_firewall).start() if node.mesh.interface else None
-    async with NameChannels(node.mesh) as channels:
-        service, tasks = DnsService(node, channels, firewall), Tasks("dns")
-        tasks.spawn(service.domains.follow())
-        try:
-            yield service
-        finally:
-            await wait_shielded(asyncio.gather(tasks.cancel_all(), service.close()))
+    registrar = await node.shared(provide_registrar).start()
+    service, tasks = DnsService(node, registrar, firewall), Tasks("dns")
+    tasks.spawn(service.domains.follow())
+    try:
+        yield service
+    finally:
+        await wait_shielded(asyncio.gather(tasks.cancel_all(), service.close()))
 
 
 class DnsService:
     """The DNS service that a node's features obtain with ``node.shared(provide_dns_service)``."""
 
-    def __init__(
-        self, node: Node, channels: NameChannels, firewall: FirewallService | None
-    ) -> None:
+    def __init__(self, node: Node, registrar: Registrar, firewall: FirewallService | None) -> None:
         self._node = node
-        self.channels = channels
+        self._registrar = registrar
+        self.channels = registrar.channels
         self.domains = DomainStore(node.mesh)
         self.on_failed_lookup: Signal[[str, str, str, int], None] = Signal()
         """Emits the client's overlay address or "", the name, the code and a count."""
@@ -557,6 +556,7 @@ class DnsService:
     def troubles(self) -> Iterator[Trouble]:
         yield from self._sockets.troubles()
         yield from self._host_resolver.troubles()
+        yield from self._registrar.troubles()
         for text in explain_unserved_names([self._node.mesh.config.nickname.partition(".")[0]]):
             advice = "Restart the node with another --nickname."
             yield Trouble("dns-nickname-not-served", text, advice=advice)

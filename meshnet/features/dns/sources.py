@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Iterator
 from typing import Self
 
 from meshnet.aio import clock
+from meshnet.aio.channel import Channel
 from meshnet.aio.mesh import Mesh
-from meshnet.aio.tasks import Tasks, iter_cooperatively
-from meshnet.features.dns import ADDED_NAMES
+from meshnet.aio.tasks import Tasks
+from meshnet.features.dns import ADDED_NAMES, COPIED_NAMES
 from meshnet.features.dns.records import ADDED
+from meshnet.features.dns.static import StaticStore
 from meshnet.features.endpoints import (
     ALIASES,
     CHANNEL,
@@ -30,16 +32,20 @@ MAX_ADDRESSES_PER_NAME = 200
 # Enough to load 100,000 names. The limit keeps a continuous writer from blocking readers.
 _LOAD_TIMEOUT_S = 5.0
 _POLL_INTERVAL_S = 0.01
+# Tells a program's entry from one that `meshnet dns add` of release 0.5 has stored.
+_BOUND_LABEL = "bound", ""
 
 
 class NameChannels:
     """Opens the channels from which DNS names derive, as an async context manager.
 
-    A manually added name is stored as an endpoint `Entry` whose id is the name in lower case.
+    An added name is either in the `static` store, or depends on the peer that added it. The latter
+    is an endpoint `Entry` of the channel `added`, whose id is the name in lower case.
     """
 
     def __init__(self, mesh: Mesh) -> None:
         self.mesh = mesh
+        self.static = StaticStore(mesh)
         self._tasks = Tasks("dns")
 
     async def __aenter__(self) -> Self:
@@ -47,10 +53,14 @@ class NameChannels:
         self.aliases = self.mesh.channel(ALIASES.name, EndpointTable)
         self.owners = self.mesh.channel(BOOK.name, OwnerMap)
         self.added = self.mesh.channel(ADDED_NAMES.name, EndpointTable)
+        self.copied = self.mesh.channel(COPIED_NAMES.name, EndpointTable)
         self.stopped = self.mesh.channel(STOPPED_NAMES.name, EndpointTable)
-        await self._delete()  # An empty update completes once earlier state has been loaded.
-        self._remove_hook = self.mesh.before_leaving(lambda: self._delete(*self.list_local_names()))
+        # An empty update completes once earlier state has been loaded.
+        await self.added.update(EndpointTable.remove)
+        self._remove_hook = self.mesh.before_leaving(self._delete_local_names)
         self._tasks.spawn(let_go_of_removed(self.mesh, self.added))
+        self._tasks.spawn(let_go_of_removed(self.mesh, self.copied))
+        self._tasks.spawn(self.static.follow())
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -60,8 +70,8 @@ class NameChannels:
     @property
     def is_loading(self) -> bool:
         """True while a channel has received writes that its value does not show yet."""
-        channels = self.endpoints, self.aliases, self.owners, self.added, self.stopped
-        return any(each.is_behind for each in channels)
+        channels = self.endpoints, self.aliases, self.owners, self.added, self.copied, self.stopped
+        return self.static.is_behind or any(each.is_behind for each in channels)
 
     async def wait_until_loaded(self) -> None:
         """Wait, up to a timeout, for the replicated channels to finish loading DNS names."""
@@ -75,39 +85,61 @@ class NameChannels:
         """Return the DNS names that were manually added on this host, in lower case."""
         return self.added.value.ids(self.mesh.name)
 
-    async def collect_added(self, hosts: Iterable[PeerName]) -> dict[str, set[Address]]:
-        """Return the addresses that ``hosts`` have added, by name in lower case."""
-        await self.wait_until_loaded()
-        found: dict[str, set[Address]] = {}
-        async for entry in iter_cooperatively(e for h in hosts for e in self.added.value.of(h)):
-            found.setdefault(entry.id, set()).update(entry.addresses)
-        return found
+    @property
+    def revision(self) -> object:
+        """A value that changes whenever the result of `iter_added` may."""
+        tables = self.added.value, self.copied.value
+        return self.static.revision, [(id(each), each.revision) for each in tables]
+
+    def iter_added(self) -> Iterator[tuple[PeerName | None, Entry]]:
+        """Yield each added name with the peer on which it depends, or None for a static record."""
+        for key in self.static.list_names():
+            if entry := self.get_static_entry(key):
+                yield None, entry
+        for host in self.added.value.hosts():
+            for each in self.added.value.of(host):
+                if (entry := self.omit_copies(host, each)).addresses:
+                    yield host, entry
+
+    def get_static_entry(self, key: str) -> Entry | None:
+        """Return a static record in the form of an added name, or None."""
+        if (record := self.static.get(key)) is None:
+            return None
+        name = record.name
+        return Entry(name.lower(), ADDED, b"", (record.address,), (name,), since=record.since)
+
+    def get_entry(self, name: str) -> Entry:
+        """Return this peer's entry of a name, including copies, or else one without addresses."""
+        id_ = name.lower()
+        found = self.added.value.get(self.mesh.name, id_)
+        return found or Entry(id_, ADDED, names=(name,), since=int(time.time()))
+
+    def get_copied(self, host: PeerName, id_: str) -> set[Address]:
+        """Return the addresses that ``host`` has marked as copies of static records."""
+        marks = self.copied.value.get(host, id_)
+        return set(marks.addresses) if marks else set()
+
+    def omit_copies(self, host: PeerName, entry: Entry) -> Entry:
+        """Return a host's entry without the copies of static records, which only 0.5 serves."""
+        if not (copied := self.get_copied(host, entry.id)):
+            return entry
+        return entry.replaced(addresses=tuple(a for a in entry.addresses if a not in copied))
 
     async def add(self, name: str, addresses: Iterable[Address]) -> None:
-        """Add IPs to a DNS name. Raises ValueError if invalid, and StateError on a disk error."""
-        await self.added.update(EndpointTable.put, self.build_entry(name, addresses))
-
-    def build_entry(self, name: str, addresses: Iterable[Address]) -> Entry:
-        """Return this host's record of a name with ``addresses`` added. Raises ValueError."""
-        check_not_loopback(name)
-        entry = self._get_entry(name)
+        """Add IPs that depend on this peer. Raises ValueError, and StateError on a disk error."""
+        entry = self.get_entry(name)
         merged = tuple(dict.fromkeys([*entry.addresses, *addresses]))
-        for address in merged:
-            if address.is_unspecified or address.is_multicast:
-                raise ValueError(f"{address} is not a valid host address")
-        if not 0 < len(merged) <= MAX_ADDRESSES_PER_NAME:
-            raise ValueError(f"a name must have 1 to {MAX_ADDRESSES_PER_NAME} addresses per host")
-        return entry.replaced(addresses=merged)
+        check_addresses(name, merged)
+        await put_entry(self.added, entry.replaced(addresses=merged, labels=(_BOUND_LABEL,)))
 
     async def remove(self, name: str, addresses: Iterable[Address] | None = None) -> list[Address]:
-        """Remove IPs from a DNS name (all if None), and return them. May raise StateError."""
-        entry = self._get_entry(name)
-        unwanted = set(entry.addresses if addresses is None else addresses)
-        if remaining := tuple(each for each in entry.addresses if each not in unwanted):
-            await self.added.update(EndpointTable.put, entry.replaced(addresses=remaining))
-        else:
-            await self._delete(entry.id)
-        return [each for each in entry.addresses if each in unwanted]
+        """Remove and return IPs that depend on this peer (all if None). May raise StateError."""
+        entry = self.get_entry(name)
+        own = self.omit_copies(self.mesh.name, entry).addresses
+        unwanted = set(own if addresses is None else addresses).intersection(own)
+        remaining = tuple(each for each in entry.addresses if each not in unwanted)
+        await put_entry(self.added, entry.replaced(addresses=remaining))
+        return [each for each in own if each in unwanted]
 
     async def release(self, name: str) -> bool:
         """End the reservation of a name by this host's stopped containers; True if there was one.
@@ -118,10 +150,30 @@ class NameChannels:
         await self.stopped.update(remove_tombstones, name)
         return self.stopped.value.ids(self.mesh.name) != before
 
-    def _get_entry(self, name: str) -> Entry:
-        id_ = name.lower()
-        found = self.added.value.get(self.mesh.name, id_)
-        return found or Entry(id_, ADDED, names=(name,), since=int(time.time()))
+    async def _delete_local_names(self) -> None:
+        # The marks come first, because a mark without its address stands for a removal.
+        for channel in self.copied, self.added:
+            await channel.update(EndpointTable.remove, *channel.value.ids(self.mesh.name))
 
-    async def _delete(self, *ids: str) -> None:
-        await self.added.update(EndpointTable.remove, *ids)
+
+def is_bound_to_host(entry: Entry) -> bool:
+    """Return True if `NameChannels.add` has written an entry, which is then never migrated."""
+    return _BOUND_LABEL in entry.labels
+
+
+def check_addresses(name: str, addresses: Collection[Address]) -> None:
+    """Raise ValueError unless an added name may have these addresses."""
+    check_not_loopback(name)
+    for address in addresses:
+        if address.is_unspecified or address.is_multicast:
+            raise ValueError(f"{address} is not a valid host address")
+    if not 0 < len(addresses) <= MAX_ADDRESSES_PER_NAME:
+        raise ValueError(f"a name must have 1 to {MAX_ADDRESSES_PER_NAME} addresses")
+
+
+async def put_entry(channel: Channel[EndpointTable], entry: Entry) -> None:
+    """Write this peer's entry of a name, or delete it if it has no address."""
+    if entry.addresses:
+        await channel.update(EndpointTable.put, entry)
+    else:
+        await channel.update(EndpointTable.remove, entry.id)

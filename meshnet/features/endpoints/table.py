@@ -103,6 +103,10 @@ class EndpointTable(Lattice[HostChanged]):
         keys = self._get_index(host).keys.get(id_)
         return parse_entry(self._hosts[host][keys[0]][_VERSION_BYTES:]) if keys else None
 
+    def find_keys(self, host: PeerName, id_: str) -> tuple[bytes, ...]:
+        """Return the keys of the slots that hold the endpoint ``id_`` of ``host``."""
+        return self._get_index(host).keys.get(id_, ())
+
     def ids(self, host: PeerName) -> list[str]:
         """Return the ids of the endpoints of ``host``."""
         return list(self._get_index(host).keys)

@@ -1,0 +1,75 @@
+"""The static records of `meshnet dns add NAME ADDRESS` (wire.md section 6.19).
+
+Each address of a name is an object of its own, so that concurrent additions all take effect.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from ipaddress import ip_address
+
+from meshnet.aio.declared import DeclaredStore
+from meshnet.hostnames import is_valid_name
+from meshnet.ids import NAME_KEY_PREFIX, Address
+from meshnet.values import Value
+
+# As many as a backup's request of 1 MiB can hold. They fill a quarter of one writer's fragment.
+MAX_STATIC_RECORDS = 25_000
+
+
+class StaticRecord(Value):
+    """One address of a name. ``name`` has its original case, and ``since`` is Unix time."""
+
+    name: str
+    address: Address
+    since: int
+
+    @property
+    def key(self) -> str:
+        """The record's name in the `StaticStore`."""
+        return format_key(self.name, self.address)
+
+
+def format_key(name: str, address: Address) -> str:
+    """Return the `StaticRecord.key` of a name's address."""
+    return f"{name.lower()}/{address}"
+
+
+def get_name(key: str) -> str:
+    """Return the DNS name, in lower case, to which a `StaticRecord.key` belongs."""
+    return key.partition("/")[0]
+
+
+class StaticStore(DeclaredStore[StaticRecord]):
+    """The mesh's static records by `StaticRecord.key`."""
+
+    prefix = NAME_KEY_PREFIX
+    noun = "static DNS record"
+    limit = MAX_STATIC_RECORDS
+    list_command = "meshnet dns ls"
+
+    @staticmethod
+    def pack(record: StaticRecord) -> bytes:
+        fields = {"name": record.name, "since": record.since}
+        return json.dumps(fields, separators=(",", ":")).encode()
+
+    @staticmethod
+    def parse(key: str, value: bytes) -> StaticRecord | None:
+        with contextlib.suppress(ValueError, RecursionError):
+            match json.loads(value):
+                case {"name": str(name), "since": int(since)} if is_valid_name(name):
+                    record = StaticRecord(name, drop_zone(ip_address(key.partition("/")[2])), since)
+                    return record if record.key == key else None
+        return None
+
+    def find(self, name: str) -> list[StaticRecord]:
+        """Return the readable records of one name."""
+        start = f"{name.lower()}/"
+        keys = (key for key in self.list_names() if key.startswith(start))
+        return list(filter(None, map(self.get, keys)))
+
+
+def drop_zone(address: Address) -> Address:
+    """Return an address without its IPv6 zone, which DNS cannot express."""
+    return ip_address(address.packed)
