@@ -122,7 +122,7 @@ _EVENT_NAMES = {kind: name for name, kind in _TYPES.items()}
 def pack_change(change: Change) -> tuple[str, object]:
     """Return an event's name and JSON value, which is the only field, or else a list of all."""
     name = _EVENT_NAMES[type(change)]
-    fields = [getattr(change, each) for each in change.__match_args__]
+    fields = [getattr(change, each) for each in change.__struct_fields__]
     if len(fields) == 1:
         return name, fields[0]
     return name, fields

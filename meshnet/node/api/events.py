@@ -69,6 +69,6 @@ def _as_json(value: object) -> object:
     if isinstance(value, tuple):
         return list(map(_as_json, value))
     if isinstance(value, Value):
-        names = [name for name in value.__match_args__ if name not in _OMITTED_FIELDS]
+        names = [name for name in value.__struct_fields__ if name not in _OMITTED_FIELDS]
         return {name: _as_json(getattr(value, name)) for name in names}
     return value

@@ -83,7 +83,7 @@ class LookupReporter:
     async def _send(
         self, lookups: Sequence[Lookup], events: dict[int, asyncio.Event], **fields: object
     ) -> None:
-        rows = [{name: getattr(each, name) for name in each.__match_args__} for each in lookups]
+        rows = [{name: getattr(each, name) for name in each.__struct_fields__} for each in lookups]
         # After a failure the responses wait on, because a stopping node is about to end this
         # process. A client would otherwise cache an address that the next node does not know.
         for _ in range(_MAX_ATTEMPTS):
