@@ -10,7 +10,7 @@ local clients to it (`rules`); see docs/guides/dns.md. Some `domains` have their
   and reports each `Lookup` of an outside name; `resolve_outside_name`, which queries that server;
   `look_up_name`, which resolves a name in a client's `Scope` (`build_scope`), and marks a service's
   records as `SERVICE`; and `Names` and `Resolver`, for a mesh without a node;
-  `get_local_containers`, for the names on private networks.
+  `get_local_containers`, for the names on private networks; `NameChannels`, for added names.
 - Needs: `endpoints` for the names of containers and services; `firewall` for the rules that direct
   queries to the server, and the routed networks; `ipam` for the ranges, and the addresses to
   listen on.
@@ -44,6 +44,7 @@ if TYPE_CHECKING:
     from meshnet.features.dns.records import Scope as Scope
     from meshnet.features.dns.records import build_scope as build_scope
     from meshnet.features.dns.service import DnsService
+    from meshnet.features.dns.sources import NameChannels as NameChannels
 else:
     __getattr__ = import_lazily(
         __name__,
@@ -53,6 +54,7 @@ else:
             ".private_names": ["PrivateNames"],
             ".probe": ["resolve_outside_name"],
             ".records": ["SERVICE", "Scope", "build_scope"],
+            ".sources": ["NameChannels"],
         },
     )
 

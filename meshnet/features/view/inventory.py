@@ -24,6 +24,7 @@ from meshnet.features.view.record import Change, FactStore
 from meshnet.ids import PeerName
 from meshnet.settings.core import KEY_FILE, PASSWORD, PASSWORD_FILE
 from meshnet.settings.core import NETWORK as NETWORK_SETTING
+lazy from meshnet.features.dns import NameChannels
 lazy from meshnet.features.endpoints import EndpointTable, decode_slot
 lazy from meshnet.features.view.kubernetes_services import KubernetesServiceTracker
 lazy from meshnet.features.view.services import ServiceTracker
@@ -53,8 +54,7 @@ class Inventory:
         self._slots: dict[str, dict[bytes, bytes]] = {}
         self._listed: tuple[EndpointTable, int] | None = None
         """The table and its revision at the start of the last complete refresh."""
-        self._named: tuple[EndpointTable, int] | None = None
-        """The same for the table of added DNS names."""
+        self._names_revision: object = None
         self._services: ServiceTracker | None = None
         self._kubernetes: KubernetesServiceTracker | None = None
         self._lock = asyncio.Lock()
@@ -98,20 +98,20 @@ class Inventory:
             if (endpoints := self._node.shared(endpoints_of).running) is not None:
                 await self._refresh_endpoints(endpoints.table)
             if (dns := self._node.shared(provide_dns_service).running) is not None:
-                await self._refresh_names(dns.channels.added.value)
+                await self._refresh_names(dns.channels)
             await self._refresh_services()
 
-    async def _refresh_names(self, table: EndpointTable) -> None:
-        revision = table.revision
-        if self._named is not None and self._named[0] is table and self._named[1] == revision:
+    async def _refresh_names(self, channels: NameChannels) -> None:
+        revision = channels.revision
+        if self._names_revision == revision:
             return
-        entries = ((host, entry) for host in table.hosts() for entry in table.of(host))
-        names = {
-            f"{host}/{entry.id}": NameFact(entry.id, tuple(map(str, entry.addresses)))
-            async for host, entry in iter_cooperatively(islice(entries, MAX_ADDED_NAMES))
-        }
+        names = {}
+        async for host, entry in iter_cooperatively(islice(channels.iter_added(), MAX_ADDED_NAMES)):
+            addresses = tuple(map(str, entry.addresses))
+            # A static record has no host, and one address.
+            names[f"{host or addresses[0]}/{entry.id}"] = NameFact(entry.id, addresses)
         self._facts.put_all("name", names, clock.now())
-        self._named = table, revision
+        self._names_revision = revision
 
     async def _refresh_services(self) -> None:
         catalog = get_catalog(self._node.mesh)

@@ -29,7 +29,7 @@ def test_cancelled_refresh_loses_no_change():
 
 def test_added_names_follow_their_table_up_to_a_limit():
     entries = [Entry("nas", "added", addresses=(ip_address("192.168.1.5"),))]
-    table = SimpleNamespace(revision=0, hosts=lambda: [ALICE.name], of=lambda _: iter(entries))
+    table = SimpleNamespace(revision=0, iter_added=lambda: ((None, each) for each in entries))
     inventory = Inventory(node=None)
 
     def list_names():
@@ -38,6 +38,8 @@ def test_added_names_follow_their_table_up_to_a_limit():
         return list(map(inventory.get, inventory.keys()))
 
     assert list_names() == [NameFact("nas", ("192.168.1.5",))]
+    entries.append(entries[0].replaced(addresses=(ip_address("192.168.1.6"),)))
+    assert len(list_names()) == 2
     entries += [entries[0].replaced(id=f"nas-{n}") for n in range(MAX_ADDED_NAMES)]
     assert len(list_names()) == MAX_ADDED_NAMES
     entries.clear()
