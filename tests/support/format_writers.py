@@ -140,6 +140,16 @@ async def write_domains_and_sites(directory):
     write_state(directory / STATE_FILE, StoredState({}, frozenset(), {ROUTED_PREFIX: OWN_LAN}))
 
 
+async def write_static_records(directory):
+    from meshnet.features.dns.registrar import Registrar
+    from meshnet.features.dns.sources import NameChannels
+
+    with FileState(directory) as state:
+        mesh = Mesh(MeshConfig(listen="127.0.0.1:0"), state=state)
+        async with mesh, NameChannels(mesh) as channels:
+            await Registrar(channels).add({"NAS": [ip_address("192.0.2.5")]})
+
+
 async def write_leases(directory):
     from meshnet.features.policy import LEASES_FILE, name_tracker
     from meshnet.features.policy.leases import Lease
