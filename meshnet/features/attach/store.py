@@ -11,8 +11,11 @@ import contextlib
 import json
 import shlex
 from collections import Counter
-from collections.abc import Collection, Container, Iterable, Iterator, Sequence
+from collections.abc import Collection, Container, Iterable, Iterator
 from typing import Any, NamedTuple
+
+from msgspec import convert
+from msgspec.structs import astuple
 
 from meshnet.aio.shield import wait_shielded
 from meshnet.containers.address_spec import parse_address_spec
@@ -75,7 +78,7 @@ class AttachmentStore:
         self.static_addresses: Counter[Address] = Counter()
         """The explicitly requested addresses, each with its number of requests."""
         for id_, *rest in map(json.loads, self._journal.records() if self._journal else ()):
-            self._set(id_, _parse_request(*rest) if rest else AttachRequest())
+            self._set(id_, _parse_request(rest))
 
     def get(self, id_: AttachmentId) -> AttachRequest:
         return self._requests.get(id_, AttachRequest())
@@ -144,34 +147,18 @@ class AttachmentStore:
             self._journal.append(list(map(self._pack_record, ids)))
 
     def _pack_record(self, id_: AttachmentId) -> bytes:
-        return json.dumps([id_, *self._requests.get(id_, ())], default=_encode_published).encode()
+        return json.dumps([id_, *self._requests.get(id_, ())], default=astuple).encode()
 
 
-def _parse_request(
-    addresses: list[str],
-    names: list[str],
-    from_runtime: bool,
-    has_no_dns: bool = False,
-    published: Sequence[Any] = (),
-    has_no_multicast_route: bool = False,
-    container: str = "",
-    members: Sequence[Any] = (),
-    has_no_masquerade: bool = False,
-    is_record_lost: bool = False,
-    proxied: Sequence[Any] = (),
-    is_namespace: bool = False,
-    *_: object,
-) -> AttachRequest:
-    ports = tuple(PortMapping(*fields) for fields in published)
-    return AttachRequest(
-        *(tuple(addresses), tuple(names), from_runtime, has_no_dns, ports, has_no_multicast_route),
-        container,
-        tuple(Member(each[0], tuple(each[1]), each[2]) for each in members),
-        has_no_masquerade,
-        is_record_lost,
-        tuple(PortMapping(*fields) for fields in proxied),
-        is_namespace,
+def _parse_request(fields: list[Any]) -> AttachRequest:
+    """Decode the fields of a record, except for those that a later release has appended."""
+    raw: Any = AttachRequest(*fields[: len(AttachRequest._fields)])
+    raw = raw._replace(
+        published=[PortMapping(*each) for each in raw.published],
+        proxied=[PortMapping(*each) for each in raw.proxied],
+        members=[each[: len(Member._fields)] for each in raw.members],
     )
+    return convert(list(raw), AttachRequest)
 
 
 def _build_reattach_command(id_: AttachmentId, request: AttachRequest) -> str:
@@ -188,10 +175,6 @@ def _build_reattach_command(id_: AttachmentId, request: AttachRequest) -> str:
 def _find_port_blocks(mappings: Iterable[PortMapping]) -> set[int]:
     bounds = ((each.host_port, each.host_port + each.count - 1) for each in mappings)
     return {n for low, high in bounds for n in range(low // _PORT_BLOCK, high // _PORT_BLOCK + 1)}
-
-
-def _encode_published(each: PortMapping) -> list[object]:
-    return [each.protocol, each.host_address, each.host_port, each.port, each.count]
 
 
 def _count_static_addresses(request: AttachRequest) -> Counter[Address]:
