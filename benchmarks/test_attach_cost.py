@@ -6,7 +6,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from meshnet.client import Client
-from meshnet.containers.plugin_common import InterfaceKey, attach_interface, detach_ports
+from meshnet.containers.interface_key import InterfaceKey
+from meshnet.containers.plugin_common import attach_interface, detach_ports
 from meshnet.linux.netns import get_netns_path
 from netns.attaching import AUTO, Site
 from netns.tools import find_skip_reason, in_namespace

@@ -10,54 +10,21 @@ import contextlib
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
-from hashlib import blake2b
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from meshnet.client import Client
 from meshnet.containers.address_spec import DEFAULT_LINK_OPTIONS, InterfaceConfig, LinkOptions
+from meshnet.containers.interface_key import InterfaceKey
+from meshnet.containers.veth import VethPair, get_link, open_veth, remove_port, translate_errors
 from meshnet.errors import ApiError, ConfigError, shorten
-from meshnet.linux.attachments import PORT_PREFIX
-lazy from meshnet.client import Client
-lazy from meshnet.containers.veth import (
-    VethPair,
-    get_link,
-    open_veth,
-    remove_port,
-    translate_errors,
-)
 
 # Long enough for a node to restart during an upgrade; podman does not retry.
 WAIT_FOR_NODE_S = 10.0
 _RETRY_S = 0.1
 _NOTIFY_TIMEOUT_S = 1.0
-# With the prefix, the hex digest fills the 15 characters allowed in an interface name.
-_DIGEST_BYTES = 5
-# The id must fit in the port's alias.
-_MAX_PART_CHARACTERS = 24
 # A runtime logs a plugin's warnings each time it starts a container.
 _MAX_WARNINGS = 20
-
-
-class InterfaceKey(NamedTuple):
-    """Identifies one interface of a container on one network of a ``plugin``."""
-
-    plugin: str
-    network: str
-    container: str
-    interface: str
-
-    @property
-    def port(self) -> str:
-        return PORT_PREFIX + _digest("\0".join(self))
-
-    @property
-    def network_prefix(self) -> str:
-        """The prefix shared by the ids of all container attachments on this plugin network."""
-        return f"{self.plugin}/{_shorten(self.network)}/"
-
-    @property
-    def id(self) -> str:
-        return f"{self.network_prefix}{_shorten(self.container)}/{self.interface}"
 
 
 class AttachResult(NamedTuple):
@@ -66,14 +33,6 @@ class AttachResult(NamedTuple):
     config: InterfaceConfig
     bridge: str
     macs: tuple[str, str, str]
-
-
-def _digest(text: str) -> str:
-    return blake2b(text.encode(errors="replace"), digest_size=_DIGEST_BYTES).hexdigest()
-
-
-def _shorten(text: str) -> str:
-    return text if len(text) <= _MAX_PART_CHARACTERS else f"{text[:12]}-{_digest(text)}"
 
 
 def create_client(options: Mapping[str, Any]) -> Client:

@@ -12,9 +12,9 @@ from functools import partial
 from pathlib import Path
 
 from meshnet.client import Client
+from meshnet.containers.interface_key import InterfaceKey
 from meshnet.containers.plugin_common import (
     AttachResult,
-    InterfaceKey,
     attach_interface,
     create_client,
     detach_ports,

@@ -21,8 +21,8 @@ from meshnet.containers.address_spec import (
     parse_route,
     parse_subnet,
 )
+from meshnet.containers.interface_key import InterfaceKey
 from meshnet.containers.plugin_common import (
-    InterfaceKey,
     attach_interface,
     create_client,
     detach_ports,

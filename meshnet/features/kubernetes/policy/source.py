@@ -11,7 +11,7 @@ from typing import Any
 from attrs import Factory, define
 
 from meshnet.aio import clock
-from meshnet.containers.plugin_common import InterfaceKey
+from meshnet.containers.interface_key import InterfaceKey
 from meshnet.features.cni import DEFAULT_NETWORK
 from meshnet.features.ipam import PORT_ID_PREFIX
 from meshnet.features.kubernetes.api import messages
