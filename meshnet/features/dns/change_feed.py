@@ -16,12 +16,14 @@ from collections.abc import (
     Generator,
     Hashable,
     Iterator,
+    Set,
 )
 from ipaddress import IPv6Network, ip_address
 from itertools import batched, chain, count
 from typing import NamedTuple, Self
 
 from meshnet.aio import clock
+from meshnet.aio.mesh import Mesh
 from meshnet.aio.tasks import Tasks, iter_cooperatively
 from meshnet.containers.labels import DECLARATION_PREFIX, is_one_off
 from meshnet.events import ChannelChanged, MembersChanged, PeerReachable, PeerRemoved
@@ -112,6 +114,55 @@ _MAX_NEW_AGE_S = 15
 _BATCH = 100
 
 
+class _HostNames:
+    """Decides under which names the hosts resolve, which a locked mesh restricts."""
+
+    def __init__(self, mesh: Mesh) -> None:
+        self.is_stale = True
+        """True if the members may have changed since the latest `update`."""
+        self._mesh = mesh
+        self._nicknames: dict[PeerName, str] | None = None
+        """In a locked mesh, the nicknames that replace the names in the hosts' own records."""
+        self._ambiguous: set[PeerName] = set()
+        """The members that get no short name, because another's nickname has their first label."""
+
+    def update(self, *needed: Set[PeerName]) -> set[PeerName]:
+        """Read the nicknames of a locked mesh, and return the hosts whose records they change."""
+        if not self._mesh.is_locked:
+            return set()
+        before = self._nicknames or {}
+        # A host has a nickname only once its peer record has arrived, which no event reports.
+        is_complete = all(before.keys() >= hosts for hosts in needed)
+        if is_complete and not self.is_stale:
+            return set()
+
+        self._nicknames = get_selectable_nicknames(self._mesh)
+        self.is_stale = False
+        renamed = {host for host, _ in before.items() ^ self._nicknames.items()}
+
+        labels = {host: name.partition(".")[0].lower() for host, name in self._nicknames.items()}
+        counts = Counter(labels.values())
+        was_ambiguous = self._ambiguous
+        self._ambiguous = {host for host, label in labels.items() if counts[label] > 1}
+        return renamed | (was_ambiguous ^ self._ambiguous)
+
+    def bind(self, host: PeerName, entry: Entry) -> Entry:
+        """Name a host by its admitted nickname, and drop names that would hide ``HOST.host``."""
+        if self._nicknames is None:
+            return entry
+        names = (self._nicknames.get(host, ""),) if entry.kind == HOST else entry.names
+        allowed = [n for n in (*names, entry.hostname) if not n.lower().endswith(f".{HOST}")]
+        hostname = entry.hostname if entry.hostname in allowed else ""
+        return entry.replaced(names=tuple(filter(allowed.__contains__, names)), hostname=hostname)
+
+    def add_short_names(self, host: PeerName, entry: Entry) -> Entry:
+        """Make the host web.example.com resolve as web too, unless it could impersonate another."""
+        if entry.kind != HOST or host in self._ambiguous:
+            return entry
+        names = (each for name in entry.names for each in (name.partition(".")[0], name))
+        return entry.replaced(names=tuple(names))
+
+
 class ChangeFeed:
     """Produces the mesh's DNS record changes for one consumer, as an async context manager."""
 
@@ -150,11 +201,7 @@ class ChangeFeed:
         self._host_slots: dict[PeerName, bytes] = {}
         """The slot that holds each host's own endpoint record."""
         self._advertised: dict[PeerName, object] = {}
-        self._nicknames: dict[PeerName, str] | None = None
-        """In a locked mesh, the nicknames that replace the names in the hosts' own records."""
-        self._ambiguous: set[PeerName] = set()
-        """The members that get no short name, because another's nickname has their first label."""
-        self._members_changed = True
+        self._host_names = _HostNames(self._mesh)
         self._polled_at = 0.0
         self._provisional: deque[tuple[float, PeerName, str]] = deque()
         """The deadline, host and key of each provisional tombstone."""
@@ -212,7 +259,7 @@ class ChangeFeed:
         for change in self._services.diff():
             yield change
             await asyncio.sleep(0)
-        renamed = self._update_nicknames()
+        renamed = self._host_names.update(self._peers.reachable, self._changed)
         changed, self._changed = self._changed | renamed, set()
         async for change in self._diff_static():
             yield change
@@ -289,14 +336,15 @@ class ChangeFeed:
         async for event in self._peers.watch():
             match event:
                 case None:  # Events were dropped; reachability is replayed next.
-                    self._owners_changed = self._members_changed = True
+                    self._owners_changed = self._host_names.is_stale = True
                     self._changed.update(host for _, host in self._sent_slots)
                     for source in self._sources.values():
                         self._changed.update(source.value.hosts())
                 case PeerReachable():
                     self._polled_at = 0.0
                 case MembersChanged() | PeerRemoved():
-                    self._polled_at, self._members_changed = 0.0, True
+                    self._polled_at = 0.0
+                    self._host_names.is_stale = True
                 case ChannelChanged(channel) if channel == BOOK:
                     self._owners_changed = True
                 case ChannelChanged(channel, changes) if channel in _RECORD_CHANNELS:
@@ -305,11 +353,14 @@ class ChangeFeed:
                     continue
             self._wakeup.set()
 
+    @property
+    def _served_hosts(self) -> Set[PeerName]:
+        return self._peers.reachable.union(self._restarting)
+
     def _diff_global_state(self) -> Iterator[Change]:
         self._restarting = self._peers.list_restarting(clock.now())
-        served = sorted(map(str, self._peers.reachable.union(self._restarting)))
         current: list[Change] = [
-            ServedHosts([NO_HOST, *served]),
+            ServedHosts([NO_HOST, *sorted(map(str, self._served_hosts))]),
             RestartingHosts(sorted(map(str, self._restarting))),
             BalancerStatus(self._catalog.can_balance),
             FollowedRuntimes([name for name, is_on in self._local.is_followed.items() if is_on]),
@@ -327,23 +378,6 @@ class ChangeFeed:
             if change != self._sent.get(type(change)):
                 self._sent[type(change)] = change
                 yield change
-
-    def _update_nicknames(self) -> set[PeerName]:
-        """Read the nicknames of a locked mesh, and return the hosts whose records they change."""
-        if not self._mesh.is_locked:
-            return set()
-        before = self._nicknames or {}
-        # A host has a nickname only once its peer record has arrived, which no event reports.
-        is_complete = before.keys() >= self._peers.reachable and before.keys() >= self._changed
-        if is_complete and not self._members_changed:
-            return set()
-        now = self._nicknames = get_selectable_nicknames(self._mesh)
-        self._members_changed = False
-        labels = {host: nickname.partition(".")[0].lower() for host, nickname in now.items()}
-        counts, was_ambiguous = Counter(labels.values()), self._ambiguous
-        self._ambiguous = {host for host, label in labels.items() if counts[label] > 1}
-        renamed = {host for host, _ in before.items() ^ now.items()}
-        return renamed | (was_ambiguous ^ self._ambiguous)
 
     def _diff_host(
         self, source: str, table: EndpointTable, host: PeerName, is_renamed: bool
@@ -396,18 +430,10 @@ class ChangeFeed:
         elif source == _ADDED:
             entry = self._channels.omit_copies(host, entry)
         entry = _remove_domain(entry, self._domain)
-        if self._nicknames is not None:
-            entry = _bind_names(entry, self._nicknames.get(host, ""))
+        entry = self._host_names.bind(host, entry)
+        entry = self._host_names.add_short_names(host, entry)
         is_local = source == _ENDPOINTS and host == self._mesh.name
-        entry = self._add_short_names(host, entry)
         return _encode_record(entry, source in (_ENDPOINTS, _ALIASES), is_local=is_local)
-
-    def _add_short_names(self, host: PeerName, entry: Entry) -> Entry:
-        """Make the host web.example.com resolve as web too, unless it could impersonate another."""
-        if entry.kind != HOST or host in self._ambiguous:
-            return entry
-        names = (each for name in entry.names for each in (name.partition(".")[0], name))
-        return entry.replaced(names=tuple(names))
 
     def _add_provisional_tombstone(
         self, host: PeerName, before: Entry | None, after: Entry | None
@@ -448,14 +474,13 @@ class ChangeFeed:
     def _diff_unlisted_hosts(self) -> Iterator[Change]:
         """Yield DNS changes of hosts with no endpoint record, such as those without IPAM."""
         advertised: dict[PeerName, object] = {}
-        served = self._peers.reachable.union(self._restarting)
-        if unlisted := served - self._host_slots.keys():
+        if unlisted := self._served_hosts - self._host_slots.keys():
             nicknames = get_selectable_nicknames(self._mesh)
             addresses = self._mesh.addresses_of_hosts()
             for host in unlisted & nicknames.keys() & addresses.keys():
                 usable = (a for a in map(ip_address, addresses[host]) if not a.is_link_local)
                 entry = Entry(_ADVERTISED_KEY, HOST, b"", tuple(usable), (nicknames[host],))
-                advertised[host] = _encode_record(self._add_short_names(host, entry))
+                advertised[host] = _encode_record(self._host_names.add_short_names(host, entry))
         before, self._advertised = self._advertised, advertised
         for host in before.keys() | advertised.keys():
             if before.get(host) != advertised.get(host):
@@ -477,14 +502,6 @@ def _remove_domain(entry: Entry, domain: str) -> Entry:
     if (names, hostname) == (entry.names, entry.hostname):
         return entry
     return entry.replaced(names=names, hostname=hostname)
-
-
-def _bind_names(entry: Entry, nickname: str) -> Entry:
-    """Name a host by its admitted nickname, and drop other names that would hide ``HOST.host``."""
-    names = (nickname,) if entry.kind == HOST else entry.names
-    allowed = [each for each in (*names, entry.hostname) if not each.lower().endswith(f".{HOST}")]
-    hostname = entry.hostname if entry.hostname in allowed else ""
-    return entry.replaced(names=tuple(filter(allowed.__contains__, names)), hostname=hostname)
 
 
 def _encode_record(
