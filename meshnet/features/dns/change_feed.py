@@ -307,17 +307,20 @@ class ChangeFeed:
     async def _diff_static(self) -> AsyncIterator[Change]:
         keys, self._changed_static = self._changed_static, set()
         for batch in batched(sorted(keys), _DECODE_BATCH, strict=False):
-            yield HostRecords(NO_HOST, {_STATIC + key: self._encode_static(key) for key in batch})
+            if not self._needles or self._has_needle(b"".join(map(self._pack_searched, batch))):
+                records = {_STATIC + key: self._encode_static(key) for key in batch}
+                yield HostRecords(NO_HOST, records)
             await asyncio.sleep(0)
+
+    def _pack_searched(self, key: str) -> bytes:
+        """Return a static record's name and address as a slot has them, for `_has_needle`."""
+        if (record := self._channels.static.get(key)) is None:
+            return b""
+        return bytes((len(record.name),)) + record.name.encode() + record.address.packed
 
     def _encode_static(self, key: str) -> list[object] | None:
         entry = self._channels.get_static_entry(key)
-        if entry is None:
-            return None
-        searched = bytes((len(entry.id),)) + entry.id.encode() + entry.addresses[0].packed
-        if self._needles and not self._has_needle(searched):
-            return None
-        return self._encode(_STATIC, self._mesh.name, entry)
+        return self._encode(_STATIC, self._mesh.name, entry) if entry else None
 
     async def _track_copies(self, host: PeerName) -> None:
         """Have `_diff_host` repeat the added names of ``host`` whose marks have changed."""

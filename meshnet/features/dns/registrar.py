@@ -112,7 +112,8 @@ class Registrar:
                 await self._wait_for_work()
 
     def _note_changes(self, keys: Collection[str]) -> None:
-        self._outdated.update(map(get_name, keys))
+        table = self.channels.added.value
+        self._outdated.update(n for n in map(get_name, keys) if table.find_keys(self._host, n))
         self._wakeup.set()
 
     async def _wait_until_current(self) -> None:
