@@ -1,6 +1,6 @@
 """Compiles the image's modules, most without docstrings: python tools/image_bytecode.py DIRECTORY
 
-The docstrings would cost a pod 4 MiB. The option -OO omits the assertions too, which meshnet must
+The docstrings would cost a pod 3 MiB. The option -OO omits the assertions too, which meshnet must
 keep. Its modules that use click also keep their docstrings, which click prints as help.
 """
 
