@@ -30,7 +30,9 @@ def test_help_lists_an_option_after_the_one_declared_before_it(monkeypatch) -> N
     options = [line.split()[0] for line in lines if line.startswith("  --")]
     assert options[options.index("--conn-limit") + 1] == "--max-peers"
     declared = {each.option for each in sources.collect_settings(load())}
-    assert sorted(options) == sorted({"--help", *declared} - {core.PEERS.option, core.TOKEN.option})
+    # click caches the spellings of --help from the command's first parent, which may add -h.
+    listed = [each for each in options if each != "--help"]
+    assert sorted(listed) == sorted(declared - {core.PEERS.option, core.TOKEN.option})
 
 
 def test_manifest_refuses_an_option_with_the_declared_reason(monkeypatch) -> None:
