@@ -186,6 +186,13 @@ class CorruptingGroSocket(socket.socket):
         return size, ancillary, flags, source
 
 
+def rewrap_socket(mesh: Mesh, kind: type[socket.socket]) -> None:
+    """Give the UDP socket another class. The queue uses it too, while the peer is overloaded."""
+    wrapper = mesh._running.udp
+    wrapper._socket = wrapper.queue._socket = kind(fileno=wrapper._socket.detach())
+    mesh._driver._watch(wrapper)
+
+
 @pytest.mark.slow
 def test_gro_is_disabled_temporarily_when_it_corrupts_datagrams() -> None:
     async def test() -> None:
@@ -198,9 +205,7 @@ def test_gro_is_disabled_temporarily_when_it_corrupts_datagrams() -> None:
                 await b.wait_connected()
                 right.send(ethernet(b"\xff" * 6, TO))
                 await left.receive()
-                assert b._running.udp is not None
-                b._running.udp._socket = CorruptingGroSocket(fileno=b._running.udp._socket.detach())
-                b._driver._watch(b._running.udp)
+                rewrap_socket(b, CorruptingGroSocket)
                 payload = random.Random(1).randbytes(50_000)
                 headers = super_frame(payload, to=TO, source=FROM)
                 async with asyncio.timeout(20):
@@ -213,8 +218,7 @@ def test_gro_is_disabled_temporarily_when_it_corrupts_datagrams() -> None:
                     while payload not in got:  # Frames sent earlier may still arrive.
                         got += (await right.receive())[len(headers) :]
                     b._running.udp._gro._enable_at = 0.0  # Skip the one-minute delay.
-                    b._running.udp._socket = socket.socket(fileno=b._running.udp._socket.detach())
-                    b._driver._watch(b._running.udp)
+                    rewrap_socket(b, socket.socket)
                     while b.report()["data_path"]["offloads"]["gro"] != "on":
                         left.send_joined(headers, payload, SEGMENT)
                         await asyncio.sleep(0.01)
