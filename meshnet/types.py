@@ -51,7 +51,7 @@ from meshnet.features.services.model import (
     ServiceId,
     ServicePort,
 )
-from meshnet.formation import Formation
+from meshnet.ports import Formation
 from meshnet.report import AppliedChange
 from meshnet.store.journal import FileJournal
 from meshnet.wire.fragmentation import FragmentReassembler

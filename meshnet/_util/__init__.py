@@ -1,1 +1,1 @@
-"""Small private helpers that several layers share."""
+"""Private helpers that several layers share."""

@@ -7,11 +7,11 @@ from collections.abc import Collection
 from ipaddress import ip_address
 from typing import NoReturn, Protocol
 
+from meshnet._util.hostnames import is_loopback_name
 from meshnet.aio.config import parse_advertise
 from meshnet.aio.net.resolver import ResolveError, Resolver
 from meshnet.aio.troubles import Troubles
 from meshnet.core.topology.records import MAX_ENDPOINTS, is_dialable
-from meshnet.hostnames import is_loopback_name
 from meshnet.ids import Endpoint, split_host_port
 from meshnet.troubles import Trouble
 

@@ -13,13 +13,13 @@ from collections.abc import Collection, Iterable, Mapping
 from itertools import batched
 from typing import TYPE_CHECKING, ClassVar, Self
 
+from meshnet._util.signals import Signal
 from meshnet.aio.mesh import Mesh
 from meshnet.aio.shared_records import is_shared_record
 from meshnet.aio.tasks import iter_cooperatively, wait_first
 from meshnet.errors import MeshError
 from meshnet.ids import SERVICE_CHANNELS
 from meshnet.report import AppliedChange
-from meshnet.signals import Signal
 
 if TYPE_CHECKING:
     from meshnet.aio.service_records import ServiceRecords

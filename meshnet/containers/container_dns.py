@@ -14,10 +14,10 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import TextIO
 
+from meshnet._util.hostnames import is_loopback_name, is_servable_name
 from meshnet.containers.targets import NETNS_DIR, NETNS_ETC_DIR, Target, find_target
 from meshnet.containers.veth import INTERFACE
 from meshnet.errors import ConfigError, MeshError
-from meshnet.hostnames import is_loopback_name, is_servable_name
 from meshnet.linux.attachments import find_attachments, read_shared_targets, write_shared_targets
 from meshnet.linux.links import find_link, list_links
 from meshnet.linux.netns import NetworkNamespace

@@ -12,8 +12,8 @@ from collections.abc import Iterable
 from ipaddress import ip_interface
 from typing import NamedTuple
 
+from meshnet._util.hostnames import is_loopback_name, is_valid_name
 from meshnet.containers.labels import is_publishable
-from meshnet.hostnames import is_loopback_name, is_valid_name
 from meshnet.ids import Network
 
 PROTOCOLS = {"tcp": 6, "udp": 17, "sctp": 132}

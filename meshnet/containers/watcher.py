@@ -17,6 +17,7 @@ from typing import NoReturn, Protocol
 import attrs
 
 from meshnet._util.backoff import compute_backoff_s
+from meshnet._util.signals import Signal
 from meshnet.aio.tasks import Tasks
 from meshnet.containers import run_states
 from meshnet.containers.docker_client import (
@@ -28,7 +29,6 @@ from meshnet.containers.docker_client import (
 )
 from meshnet.containers.labels import SHORT_ID_CHARACTERS
 from meshnet.errors import MeshError, reason_of
-from meshnet.signals import Signal
 
 ERRORS = (*API_ERRORS, MeshError)
 """The exceptions that a request to a runtime, or the update of a record, can cause."""

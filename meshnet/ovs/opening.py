@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Literal
 
 from meshnet.errors import ConfigError
-from meshnet.fastpath import open_kernel_path
 from meshnet.ovs.stale_tunnels import remove_tunnels
+from meshnet.vxlan.opening import open_kernel_path
 lazy from meshnet.aio.mesh import Mesh
 lazy from meshnet.ids import PeerName
 lazy from meshnet.linux.fastpath.tunnels import Tunnels

@@ -16,8 +16,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from meshnet.fastpath import open_kernel_path
 from meshnet.linux.fastpath.stale_tunnels import remove_vxlan_tunnels
+from meshnet.vxlan.opening import open_kernel_path
 
 if TYPE_CHECKING:
     from meshnet.aio.mesh import Mesh

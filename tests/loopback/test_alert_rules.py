@@ -8,8 +8,8 @@ import subprocess
 
 import pytest
 
+from meshnet._util.trouble_kinds import load_catalogue
 from meshnet.features.metrics.table import METRICS
-from meshnet.trouble_kinds import load_catalogue
 from support.kubernetes_hosts import wait_until
 from support.local_mesh import local_mesh
 from support.node_process import LOCAL, get, node

@@ -37,7 +37,7 @@ def test_node_imports_only_its_declared_dependencies() -> None:
 def test_node_imports_no_fast_path_driver_until_it_opens_one() -> None:
     code = "import sys, meshnet.node.run, meshnet.features.fastpath.backends; print(*sys.modules)"
     loaded = set(subprocess.check_output([sys.executable, "-c", code], text=True).split())
-    prefixes = ("meshnet.ovs.", "meshnet.vxlan", "meshnet.fastpath", "meshnet.tap.bridge")
+    prefixes = ("meshnet.ovs.", "meshnet.vxlan", "meshnet.tap.bridge")
     assert {name for name in loaded if name.startswith(prefixes)} == {"meshnet.ovs.stale_tunnels"}
 
 

@@ -2,8 +2,8 @@
 
 import re
 
+from meshnet._util.trouble_kinds import load_catalogue
 from meshnet.linux import kernel
-from meshnet.trouble_kinds import load_catalogue
 from support.pages import section
 from support.tree import ROOT
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from meshnet._util.trouble_kinds import load_catalogue
 from meshnet.report import ExplainCause
-from meshnet.trouble_kinds import load_catalogue
 from meshnet.troubles import MORE
 from support.tree import ROOT, sources
 

@@ -3,12 +3,12 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
+from meshnet._util.hostnames import split_labels
 from meshnet.features.dns.changes import (
     HostRecords,
     ServedHosts,
 )
 from meshnet.features.dns.index import NameIndex
-from meshnet.hostnames import split_labels
 
 HOSTS, NAMES = ("one", "two"), ("web", "WEB", "a.web", "db")
 ADDRESSES = tuple(bytes((10, 0, 0, last)) for last in range(3))

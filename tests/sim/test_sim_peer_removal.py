@@ -4,6 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
+from meshnet._util.signals import Signal
 from meshnet.core.gossip.state.removals import MAX_REMOVALS, pack_removal, sign_removal
 from meshnet.core.membership.leases import LEASE_JITTER
 from meshnet.core.membership.manager import Membership
@@ -13,7 +14,6 @@ from meshnet.errors import DropReason, LocalProtocolError
 from meshnet.events import PeerDiscovered, PeerRemoved
 from meshnet.ids import PeerName, network_id
 from meshnet.report import GoneReport
-from meshnet.signals import Signal
 from meshnet.testing import Cluster, Host
 from meshnet.wire.messages import MessageType
 from support.clusters import form_mesh, have_same_state, remove_peer

@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from meshnet._util.signals import Signal
 from meshnet.aio.mesh import Mesh
 from meshnet.feature import Feature, Node, Parts
 from meshnet.features import ipam, load
@@ -25,7 +26,6 @@ from meshnet.features.kubernetes.membership.service import run_membership
 from meshnet.features.kubernetes.range_monitor import run_range_monitor
 from meshnet.node.feature_supervisor import FeatureSupervisor
 from meshnet.settings.options import NodeConfig, parse_options
-from meshnet.signals import Signal
 from meshnet.store.state import FileState
 from support import polling
 from support.kubernetes_api import MockApiServer

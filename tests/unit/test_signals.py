@@ -4,7 +4,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from meshnet.signals import Signal
+from meshnet._util.signals import Signal
 
 
 def test_subscribers_are_called_in_order_until_their_contexts_exit():

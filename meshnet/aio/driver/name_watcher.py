@@ -8,11 +8,11 @@ from collections.abc import Callable
 from itertools import count
 
 from meshnet._util.backoff import compute_backoff_s
+from meshnet._util.hostnames import is_ip_address
 from meshnet.aio import clock
 from meshnet.aio.net.resolver import ResolveError, Resolver
 from meshnet.core.engine.dialer import Dial
 from meshnet.core.engine.engine import Engine
-from meshnet.hostnames import is_ip_address
 from meshnet.ids import Endpoint
 
 # Hosts that start together may precede each other's DNS records. getaddrinfo reports no TTL.

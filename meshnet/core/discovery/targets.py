@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from collections.abc import Set as AbstractSet
 
+from meshnet._util.hostnames import is_ip_address
 from meshnet.core.discovery.contacts import Contacts
 from meshnet.core.discovery.dial_delays import FAST_RETRIES, DialDelays
 from meshnet.core.discovery.dial_queue import MAX_DIALS, DialQueue
@@ -22,7 +23,6 @@ from meshnet.core.discovery.target import (
     TargetState,
 )
 from meshnet.errors import CloseCode
-from meshnet.hostnames import is_ip_address
 from meshnet.ids import Endpoint, PeerName, join_host_port
 from meshnet.ports import Rng
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
 
+from meshnet._util.signals import Signal
 from meshnet.core.gossip.state.removals import PERMANENT_CHANNELS
 from meshnet.core.gossip.sync.exchange import Gossip
 from meshnet.core.membership.leases import Leases
@@ -16,7 +17,6 @@ from meshnet.core.topology.graph import find_present_peers
 from meshnet.core.topology.records import TOPOLOGY, PeerRecord
 from meshnet.errors import LocalProtocolError
 from meshnet.ids import ChannelId, PeerName
-from meshnet.signals import Signal
 
 BUILTIN_CHANNELS = (TOPOLOGY, MACS)
 """The built-in channels, which each peer rewrites at every start. All others hold user data."""

@@ -25,11 +25,11 @@ from functools import partial
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from meshnet._util.exports import import_lazily
+from meshnet._util.signals import Signal
 from meshnet.errors import MeshError
 from meshnet.feature import Feature, Lazy, LazyList, Node, Parts
 from meshnet.features.firewall import provide_firewall
 from meshnet.features.ipam import service_of
-from meshnet.signals import Signal
 
 if TYPE_CHECKING:
     from meshnet.features.attach.api import AttachBody as AttachBody

@@ -11,6 +11,12 @@ from ipaddress import ip_address, ip_interface
 from pathlib import Path
 from typing import Literal
 
+from meshnet._util.hostnames import (
+    explain_unserved_names,
+    is_servable_name,
+    select_names,
+    strip_domain,
+)
 from meshnet.containers.address_spec import (
     AddressSpec,
     InterfaceConfig,
@@ -42,7 +48,6 @@ from meshnet.features.ipam import (
     to_record_id,
     translate_ipam_errors,
 )
-from meshnet.hostnames import explain_unserved_names, is_servable_name, select_names, strip_domain
 from meshnet.http.messages import Request
 from meshnet.ids import Address, Interface, Network
 from meshnet.linux import kernel

@@ -14,6 +14,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Collection, Iterable, Iterator, KeysView
 from itertools import chain, count
 
+from meshnet._util.hostnames import is_valid_name
 from meshnet.aio.mesh import Mesh
 from meshnet.aio.tasks import iter_cooperatively
 from meshnet.containers.labels import POD_NAME, POD_UID
@@ -35,7 +36,6 @@ from meshnet.features.ipam import (
     to_attachment_id,
     to_record_id,
 )
-from meshnet.hostnames import is_valid_name
 from meshnet.ids import Address, Interface, Network
 from meshnet.linux import links
 from meshnet.linux.attachments import (

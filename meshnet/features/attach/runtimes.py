@@ -16,6 +16,7 @@ from pathlib import Path
 
 import attrs
 
+from meshnet._util.hostnames import select_names
 from meshnet.aio.tasks import Tasks, iter_cooperatively
 from meshnet.containers.docker_client import Container, ContainerEvent, DockerApi
 from meshnet.containers.labels import (
@@ -38,7 +39,6 @@ from meshnet.features.ipam import (
     to_attachment_id,
     to_record_id,
 )
-from meshnet.hostnames import select_names
 from meshnet.ids import Address
 from meshnet.linux.attachments import AttachmentId
 from meshnet.troubles import Trouble

@@ -11,6 +11,7 @@ from ipaddress import ip_address
 
 import attrs
 
+from meshnet._util.hostnames import is_loopback_name, strip_domain
 from meshnet.aio.tasks import iter_cooperatively
 from meshnet.containers.labels import POD_NAME, POD_NAMESPACE, POD_UID, find_project
 from meshnet.errors import PolicyError
@@ -39,7 +40,6 @@ from meshnet.features.endpoints import (
 from meshnet.features.ipam import PORT_ID_PREFIX, to_attachment_id
 from meshnet.features.policy import Directory, FlowJudge
 from meshnet.features.services import provide_services
-from meshnet.hostnames import is_loopback_name, strip_domain
 from meshnet.ids import Address, PeerName
 from meshnet.troubles import join_names
 

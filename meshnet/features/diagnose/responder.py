@@ -11,6 +11,7 @@ from ipaddress import ip_address
 from itertools import dropwhile
 from statistics import median
 
+from meshnet._util.hostnames import split_labels
 from meshnet.aio import clock
 from meshnet.aio.json_codec import load_message, pack_message, read_message
 from meshnet.aio.mesh import Mesh
@@ -40,7 +41,6 @@ from meshnet.features.view import (
     read_container_listeners,
     read_listeners,
 )
-from meshnet.hostnames import split_labels
 from meshnet.ids import PeerName
 from meshnet.linux.addresses import host_addresses
 from meshnet.linux.containers.interfaces import ContainerInterface, read_container_interface

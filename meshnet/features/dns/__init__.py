@@ -24,13 +24,13 @@ from typing import TYPE_CHECKING, NamedTuple
 from weakref import WeakKeyDictionary
 
 from meshnet._util.exports import import_lazily
+from meshnet._util.hostnames import is_in_domain, is_ip_address, is_valid_name
+from meshnet._util.signals import Signal
 from meshnet.errors import ConfigError
 from meshnet.feature import Feature, Lazy, LazyList, Metric, Node
-from meshnet.hostnames import is_in_domain, is_ip_address, is_valid_name
 from meshnet.ids import Address, ChannelId, join_host_port, split_host_port
 from meshnet.settings.parsing import split_values
 from meshnet.settings.setting import Setting, Settings
-from meshnet.signals import Signal
 from meshnet.values import Value
 
 if TYPE_CHECKING:

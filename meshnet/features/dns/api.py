@@ -8,6 +8,12 @@ from contextlib import AsyncExitStack, suppress
 from ipaddress import ip_address
 from typing import Literal, TypedDict
 
+from meshnet._util.hostnames import (
+    MAX_NAME_CHARACTERS,
+    check_not_loopback,
+    split_labels,
+    strip_domain,
+)
 from meshnet.aio import clock
 from meshnet.aio.tasks import iter_cooperatively
 from meshnet.containers.selectors import strip_host
@@ -37,7 +43,6 @@ from meshnet.features.dns.sources import NameChannels, is_bound_to_host
 from meshnet.features.dns.static import drop_zone
 from meshnet.features.endpoints import Entry, endpoints_of
 from meshnet.features.ipam import IPV6_RANGE, PORT_ID_PREFIX
-from meshnet.hostnames import MAX_NAME_CHARACTERS, check_not_loopback, split_labels, strip_domain
 from meshnet.http.json_stream import stream_json, stream_rows, translate_errors
 from meshnet.http.messages import CONFLICT, Refused, Request, Stream
 from meshnet.http.streams import ANEW, EVENT_STREAM, HEARTBEAT, HEARTBEAT_S, pack_event

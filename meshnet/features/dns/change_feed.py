@@ -22,6 +22,7 @@ from ipaddress import IPv6Network, ip_address
 from itertools import batched, chain, count
 from typing import NamedTuple, Self
 
+from meshnet._util.hostnames import is_servable_name, remove_domain
 from meshnet.aio import clock
 from meshnet.aio.mesh import Mesh
 from meshnet.aio.tasks import Tasks, iter_cooperatively
@@ -77,7 +78,6 @@ from meshnet.features.ipam import (
     list_effective_ranges,
     read_owners,
 )
-from meshnet.hostnames import is_servable_name, remove_domain
 from meshnet.ids import PeerName
 
 # Either batch takes about 1 ms, during which frames are delayed.

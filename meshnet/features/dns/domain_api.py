@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from meshnet._util.hostnames import is_in_domain
 from meshnet.feature import Node
 from meshnet.features.dns import (
     ACCEPT_DOMAINS,
@@ -13,7 +14,6 @@ from meshnet.features.dns import (
 )
 from meshnet.features.dns.domains import DomainStore, Servers, format_servers, parse_servers
 from meshnet.features.firewall import ACCEPT_ROUTES
-from meshnet.hostnames import is_in_domain
 from meshnet.http.json_stream import stream_report
 from meshnet.http.messages import Request
 from meshnet.values import Value

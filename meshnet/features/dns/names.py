@@ -15,6 +15,7 @@ from collections.abc import Sequence
 from ipaddress import ip_address
 from typing import TYPE_CHECKING, NoReturn, Self
 
+from meshnet._util.hostnames import is_loopback_name, split_labels, strip_domain
 from meshnet.aio.loop_check import require_own_loop
 from meshnet.aio.mesh import Mesh
 from meshnet.aio.shield import wait_shielded
@@ -25,7 +26,6 @@ from meshnet.features.dns.index import NameIndex
 from meshnet.features.dns.records import build_scope
 from meshnet.features.dns.sources import NameChannels
 from meshnet.features.ipam import parse_address
-from meshnet.hostnames import is_loopback_name, split_labels, strip_domain
 from meshnet.ids import Address
 
 if TYPE_CHECKING:

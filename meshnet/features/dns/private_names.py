@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
+from meshnet._util.hostnames import Labels, split_labels
 from meshnet.features.dns import LocalEndpoint
-from meshnet.hostnames import Labels, split_labels
 
 AddressesByName = Mapping[Labels, list[bytes]]
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 from ipaddress import ip_address
 
+from meshnet._util.hostnames import is_valid_name, split_labels
 from meshnet.errors import DeliveryError
 from meshnet.feature import Node
 from meshnet.features.dns import provide_dns_service
 from meshnet.features.dns.server.addresses import read_addresses
 from meshnet.features.dns.server.forwarder import Forwarder
 from meshnet.features.dns.server.messages import AAAA, A, pack_query, parse_query
-from meshnet.hostnames import is_valid_name, split_labels
 from meshnet.ids import Address
 
 

@@ -16,6 +16,8 @@ from functools import cache, partial
 from ipaddress import IPv4Network, ip_address, ip_network
 from typing import NoReturn
 
+from meshnet._util.hostnames import explain_unserved_names, is_in_domain
+from meshnet._util.signals import Signal
 from meshnet.aio.process.helper import HelperProcess
 from meshnet.aio.shield import wait_shielded
 from meshnet.aio.tasks import Tasks, wait_readable
@@ -51,7 +53,6 @@ from meshnet.features.firewall import (
     provide_firewall,
 )
 from meshnet.features.ipam import PORT_ID_PREFIX, Twins, service_of
-from meshnet.hostnames import explain_unserved_names, is_in_domain
 from meshnet.ids import Address, Interface, Network
 from meshnet.linux import resolved
 from meshnet.linux.addresses import HostAddress, host_addresses
@@ -72,7 +73,6 @@ from meshnet.linux.sock_diag import describe_listener
 from meshnet.linux.watcher import ChangeWatcher, poll
 from meshnet.settings.core import ADDRESS, API
 from meshnet.settings.parsing import AUTO
-from meshnet.signals import Signal
 from meshnet.troubles import Trouble
 from meshnet.values import Value
 

@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from ipaddress import ip_address
 from typing import NamedTuple
 
+from meshnet._util.hostnames import Labels, split_labels
 from meshnet.features.dns.records import (
     MESH_WIDE,
     SERVICE,
@@ -15,7 +16,6 @@ from meshnet.features.dns.records import (
     Scope,
     remove_records,
 )
-from meshnet.hostnames import Labels, split_labels
 
 TASKS = b"tasks"
 """The label before a service's name that denotes its backends, as in Docker Swarm."""

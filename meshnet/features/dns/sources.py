@@ -7,6 +7,7 @@ import time
 from collections.abc import Collection, Iterable, Iterator
 from typing import Self
 
+from meshnet._util.hostnames import check_not_loopback
 from meshnet.aio import clock
 from meshnet.aio.channel import Channel
 from meshnet.aio.mesh import Mesh
@@ -24,7 +25,6 @@ from meshnet.features.endpoints import (
     remove_tombstones,
 )
 from meshnet.features.ipam import BOOK, OwnerMap
-from meshnet.hostnames import check_not_loopback
 from meshnet.ids import Address, PeerName
 
 # This many IPv6 addresses fit in one entry together with a maximum-length name.

@@ -9,8 +9,8 @@ import contextlib
 import json
 from ipaddress import ip_address
 
+from meshnet._util.hostnames import is_valid_name
 from meshnet.aio.declared import DeclaredStore
-from meshnet.hostnames import is_valid_name
 from meshnet.ids import NAME_KEY_PREFIX, Address
 from meshnet.values import Value
 

@@ -7,6 +7,7 @@ import contextlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import NoReturn
 
+from meshnet._util.hostnames import explain_unserved_names, select_names
 from meshnet.aio.tasks import iter_cooperatively
 from meshnet.containers.docker_client import (
     Container,
@@ -37,7 +38,6 @@ from meshnet.features.ipam import (
     DOCKER_PREFIX,
     Addresses,
 )
-from meshnet.hostnames import explain_unserved_names, select_names
 from meshnet.ids import Address
 from meshnet.linux.attachments import AttachmentId
 from meshnet.linux.firewall.tables import GATEWAY_BRIDGE

@@ -18,10 +18,10 @@ from typing import TYPE_CHECKING, NamedTuple
 from weakref import WeakKeyDictionary
 
 from meshnet._util.exports import import_lazily
+from meshnet._util.signals import Signal
 from meshnet.feature import Feature, Metric, Node, Parts
 from meshnet.features.ipam import service_of
 from meshnet.ids import Address, ChannelId, Interface, Network, PeerName
-from meshnet.signals import Signal
 from meshnet.values import Value
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ from meshnet.linux.fastpath.ipsec import Ipsec, lacks_aes_instructions
 from meshnet.linux.kernel import has_openvswitch
 from meshnet.ports import FastPath
 lazy from meshnet import vxlan
-lazy from meshnet.fastpath import OPT_OUT_ADVICE
+lazy from meshnet.vxlan.opening import OPT_OUT_ADVICE
 
 _log = logging.getLogger("meshnet")
 

@@ -16,6 +16,7 @@ from typing import Self
 from weakref import WeakSet
 
 from meshnet._util.option_names import adapt_options
+from meshnet._util.signals import Signal
 from meshnet.aio import clock
 from meshnet.aio.loop_check import get_loop, require_own_loop
 from meshnet.aio.mesh import Mesh
@@ -61,7 +62,6 @@ from meshnet.features.ipam.persistence import OwnerBackup, Persister, load_alloc
 from meshnet.features.ipam.ranges import Twins
 from meshnet.features.ipam.reclaim import OwnerReport, Reclaimer
 from meshnet.ids import TRANSIENT, Address, Network, PeerName
-from meshnet.signals import Signal
 from meshnet.troubles import Trouble
 from meshnet.wire.cursor import MalformedError
 

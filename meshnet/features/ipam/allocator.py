@@ -40,8 +40,8 @@ from meshnet.features.ipam.messages import (
 from meshnet.features.ipam.owner_map import OwnerMap
 from meshnet.features.ipam.ownership import Ownership
 from meshnet.features.ipam.shares import FULL_SHARE, Rebalancer
-from meshnet.formation import Formation
 from meshnet.ids import Address, Network, PeerName
+from meshnet.ports import Formation
 from meshnet.values import Value
 
 QUIET_PERIOD_S = 0.5

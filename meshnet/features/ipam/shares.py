@@ -13,8 +13,8 @@ from meshnet.core.timers import earliest
 from meshnet.features.ipam.free_list import MAX_SUBNETS
 from meshnet.features.ipam.messages import Outcome, SpaceRequest
 from meshnet.features.ipam.ownership import Ownership
-from meshnet.formation import Formation
 from meshnet.ids import Network, PeerName
+from meshnet.ports import Formation
 
 # Twice the number of ports of a Linux bridge.
 FULL_SHARE = 2048

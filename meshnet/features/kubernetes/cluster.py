@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from meshnet._util.signals import Signal
 from meshnet.aio.process.helper import HelperProcess
 from meshnet.aio.tasks import Tasks
 from meshnet.features.kubernetes.api import messages
@@ -20,7 +21,6 @@ from meshnet.features.kubernetes.api.config import find_server_url, read_credent
 from meshnet.features.kubernetes.api.errors import ApiStatusError, ApiUnreachableError
 from meshnet.features.kubernetes.api.messages import CODEC, NODES, PODS, WatchStatus
 from meshnet.features.kubernetes.api.records import KubernetesNode, KubernetesPod
-from meshnet.signals import Signal
 
 # Longer than the helper's own timeouts, so it expires only if the helper has exited or stalled.
 REQUEST_TIMEOUT_S = 15.0

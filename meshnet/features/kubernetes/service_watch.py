@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Iterator
 from http import HTTPStatus
 from typing import Any, Self
 
+from meshnet._util.signals import Signal
 from meshnet.features.kubernetes.api.messages import (
     ServicesStatus,
     ServiceUpdated,
@@ -18,7 +19,6 @@ from meshnet.features.kubernetes.api.messages import (
 from meshnet.features.kubernetes.api.services import KubernetesService
 from meshnet.features.kubernetes.cluster import Cluster
 from meshnet.features.kubernetes.health import build_forbidden_trouble
-from meshnet.signals import Signal
 from meshnet.troubles import Trouble
 
 

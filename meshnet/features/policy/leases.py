@@ -6,9 +6,9 @@ from collections.abc import Collection, Iterator
 from ipaddress import ip_address
 from typing import NamedTuple
 
+from meshnet._util.hostnames import list_patterns
 from meshnet.features.policy.outside import list_admitting
 from meshnet.features.policy.updates import ResolvedUpdate
-from meshnet.hostnames import list_patterns
 
 # Clients keep an address beyond its TTL, for example in a connection pool.
 MIN_LEASE_S = 3600.0

@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Collection, Iterable
 from ipaddress import ip_address
 from pathlib import Path
 
+from meshnet._util.hostnames import list_patterns
 from meshnet.aio import clock
 from meshnet.aio.shield import wait_shielded
 from meshnet.aio.tasks import Tasks, iter_cooperatively
@@ -23,7 +24,6 @@ from meshnet.features.policy import LEASES_FILE, provide_policy
 from meshnet.features.policy.leases import MIN_LEASE_S, Lease, LeaseTable
 from meshnet.features.policy.messages import Refusal
 from meshnet.features.policy.outside import list_admitting
-from meshnet.hostnames import list_patterns
 from meshnet.linux.firewall import conntrack
 from meshnet.settings.core import STATE_DIR
 from meshnet.store.record_file import parse_record_file, write_record_file

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from ipaddress import IPv4Address, IPv6Address, IPv6Network, ip_network
 
+from meshnet._util.hostnames import list_patterns
 from meshnet.containers.selectors import KIND
 from meshnet.features.policy.model import Block, Requirement, build_selector
-from meshnet.hostnames import list_patterns
 from meshnet.ids import Address, Network
 
 # RFC 1918, RFC 6598 (shared), RFC 2544 (benchmarking) and RFC 4193 (unique local).

@@ -20,10 +20,10 @@ from typing import Any, NamedTuple
 
 import attrs
 
+from meshnet._util.hostnames import is_servable_name
 from meshnet.aio.config import MeshConfig, check_config
 from meshnet.aio.process.pidfd import open_pidfd
 from meshnet.errors import ConfigError, JoinError
-from meshnet.hostnames import is_servable_name
 from meshnet.ids import Address, Network
 from meshnet.wire.identity import psk_of_password
 

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator
 from ipaddress import IPv4Address
 from typing import NamedTuple
 
+from meshnet._util.hostnames import check_not_loopback, is_valid_name
 from meshnet.containers import selectors
 from meshnet.containers.address_spec import parse_address_spec
 from meshnet.containers.selectors import KIND, MAX_PORT, Terms
@@ -21,7 +22,6 @@ from meshnet.features.services.model import (
     ServiceId,
     ServicePort,
 )
-from meshnet.hostnames import check_not_loopback, is_valid_name
 from meshnet.ids import Address, Network
 
 Texts = str | Iterable[str]

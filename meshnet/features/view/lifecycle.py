@@ -12,6 +12,7 @@ import contextlib
 from collections.abc import AsyncIterator, Callable
 from functools import partial
 
+from meshnet._util.signals import Signal
 from meshnet.aio import clock
 from meshnet.feature import Lazy, Node, Parts
 from meshnet.features.dns import DOMAIN, provide_dns_service
@@ -24,7 +25,6 @@ from meshnet.features.view.failure_log import DENIED, LOOKUP, MAX_FAILURES, Fail
 from meshnet.features.view.flow_meter import OUTSIDE
 from meshnet.features.view.recorder import Recorder, probe_links
 from meshnet.features.view.usage.monitor import monitor_usage
-from meshnet.signals import Signal
 lazy from meshnet.features.policy import Denial
 lazy from meshnet.features.view.collector import Collector
 lazy from meshnet.features.view.failures.rejections import follow_rejections

@@ -11,6 +11,7 @@ from functools import partial
 from ipaddress import ip_address
 from typing import NoReturn
 
+from meshnet._util.hostnames import is_ip_address
 from meshnet._util.ticks import compute_tick_delay
 from meshnet.aio import clock
 from meshnet.aio.mesh import Mesh
@@ -35,7 +36,6 @@ from meshnet.features.view.links import DIRECT_PATHS, LinkTracker
 from meshnet.features.view.record import Rates, Record
 from meshnet.features.view.sampler import Sampler
 from meshnet.features.view.series import STEP_S, compute_step
-from meshnet.hostnames import is_ip_address
 from meshnet.ids import PeerName
 from meshnet.version import __version__
 

@@ -7,9 +7,9 @@ import dns.rcode
 import dns.rrset
 import pytest
 
+from meshnet._util.hostnames import split_labels
 from meshnet.features.dns.server import lookups
 from meshnet.features.dns.server.lookups import LookupTracker
-from meshnet.hostnames import split_labels
 
 CLIENT = "10.32.0.7"
 _IDS = itertools.count()

@@ -2,10 +2,10 @@
 
 import pytest
 
+from meshnet._util.hostnames import explain_unserved_names, select_names
 from meshnet.features.endpoints import Entry
 from meshnet.features.endpoints.aliases import split_entry
 from meshnet.features.endpoints.entry import pack_entry
-from meshnet.hostnames import explain_unserved_names, select_names
 
 ALIASES = [f"tenant-{number}.storefront.shop.example.com" for number in range(64)]
 

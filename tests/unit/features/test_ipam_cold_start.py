@@ -7,8 +7,8 @@ from meshnet.features.ipam.allocations import Allocations
 from meshnet.features.ipam.allocator import Allocator
 from meshnet.features.ipam.owner_map import OwnerMap
 from meshnet.features.ipam.shares import FULL_SHARE
-from meshnet.formation import Formation
 from meshnet.ids import PeerName
+from meshnet.ports import Formation
 
 RANGE = ip_network("10.32.0.0/12")
 

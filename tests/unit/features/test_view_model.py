@@ -5,6 +5,7 @@ from itertools import combinations
 
 import pytest
 
+from meshnet._util.trouble_kinds import get_kind
 from meshnet.features.view.codec import ChangeLogOverflow, RecordEncoder, encode_line
 from meshnet.features.view.facts import (
     AddressFact,
@@ -23,7 +24,6 @@ from meshnet.features.view.model.timeline import build_timeline
 from meshnet.features.view.model.traffic import TrafficModel
 from meshnet.features.view.record import MAX_FLOWS, MAX_LOGGED_CHANGES, FactStore, Record
 from meshnet.features.view.series import STEPS
-from meshnet.trouble_kinds import get_kind
 from support.view_client import PageState
 from support.view_records import FakeCluster, get_peer_name
 

@@ -22,6 +22,7 @@ from typing import Any, NoReturn
 
 import uvloop
 
+from meshnet._util.hostnames import split_labels
 from meshnet.aio.process.heartbeat import send_heartbeats
 from meshnet.client import Client
 from meshnet.errors import ApiError
@@ -34,7 +35,6 @@ from meshnet.features.dns.server.forwarder import Forwarder
 from meshnet.features.dns.server.listener import Listener
 from meshnet.features.dns.server.lookups import INTERVAL_S, LookupTracker
 from meshnet.features.dns.server.zone import Tally, Zone
-from meshnet.hostnames import split_labels
 from meshnet.ids import Interface, join_host_port
 from meshnet.linux.addresses import HostAddress, host_addresses
 from meshnet.linux.firewall.interfaces import read_uplinks

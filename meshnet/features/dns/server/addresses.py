@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import struct
 
+from meshnet._util.hostnames import Labels
 from meshnet.features.dns.server.messages import (
     AAAA,
     CNAME,
@@ -16,7 +17,6 @@ from meshnet.features.dns.server.messages import (
     iter_answers,
     parse_question,
 )
-from meshnet.hostnames import Labels
 
 MAX_ADDRESSES = 128
 # Resolvers follow fewer aliases. The limits bound the work for a hostile response.

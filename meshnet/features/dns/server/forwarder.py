@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from functools import partial
 from ipaddress import ip_address, ip_network
 
+from meshnet._util.hostnames import Labels, split_labels
 from meshnet.features.dns import MAX_SERVERS, PORT
 from meshnet.features.dns.server.messages import (
     ID_BYTES,
@@ -30,7 +31,6 @@ from meshnet.features.dns.server.messages import (
 )
 from meshnet.features.dns.server.tcp import frame_message, read_message
 from meshnet.features.dns.server.upstreams import Server, Upstreams
-from meshnet.hostnames import Labels, split_labels
 from meshnet.ids import Network
 from meshnet.linux.resolv_conf import (
     RESOLVED_STUBS,

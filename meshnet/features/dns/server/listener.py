@@ -13,12 +13,12 @@ from ipaddress import ip_address, ip_network
 from typing import NamedTuple
 from weakref import WeakSet
 
+from meshnet._util.hostnames import Labels
 from meshnet.features.dns.server.forwarder import Forwarder
 from meshnet.features.dns.server.lookups import LookupTracker
 from meshnet.features.dns.server.messages import AAAA, MAX_UDP_BYTES, SERVFAIL, A, Query
 from meshnet.features.dns.server.tcp import frame_message, read_message
 from meshnet.features.dns.server.zone import Deferred, Zone
-from meshnet.hostnames import Labels
 from meshnet.ids import Network
 
 # Each forwarded query uses one socket per upstream tried. No single client may exhaust them.

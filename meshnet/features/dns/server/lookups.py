@@ -14,6 +14,7 @@ from collections.abc import Callable, Sequence
 from itertools import takewhile
 from typing import NamedTuple
 
+from meshnet._util.hostnames import MAX_NAME_CHARACTERS, Labels
 from meshnet.features.dns.server.messages import (
     AAAA,
     HEADER_BYTES,
@@ -28,7 +29,6 @@ from meshnet.features.dns.server.messages import (
     is_truncated,
     parse_question,
 )
-from meshnet.hostnames import MAX_NAME_CHARACTERS, Labels
 
 INTERVAL_S = 0.5
 """How often `LookupTracker.collect` must be called."""

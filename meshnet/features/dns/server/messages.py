@@ -7,7 +7,7 @@ import struct
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from meshnet.hostnames import Labels
+from meshnet._util.hostnames import Labels
 
 A, NS, CNAME, SOA, PTR, TXT, AAAA, SRV, OPT = 1, 2, 5, 6, 12, 16, 28, 33, 41
 IXFR, AXFR, ANY = 251, 252, 255

@@ -8,13 +8,13 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import NoReturn
 
+from meshnet._util.hostnames import is_valid_name, list_patterns
 from meshnet.aio.tasks import Tasks
 from meshnet.errors import ApiError
 from meshnet.features.dns import Lookup
 from meshnet.features.dns.server.addresses import read_addresses
 from meshnet.features.dns.server.listener import Forwarded
 from meshnet.features.dns.server.messages import parse_question
-from meshnet.hostnames import is_valid_name, list_patterns
 
 # A client's repetition of a look-up within this time waits for nothing, and is not reported.
 _CACHE_S = 30

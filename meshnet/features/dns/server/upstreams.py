@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 
-from meshnet.hostnames import Labels
+from meshnet._util.hostnames import Labels
 from meshnet.ids import join_host_port
 from meshnet.troubles import Trouble
 from meshnet.values import Mutable

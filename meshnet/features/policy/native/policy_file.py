@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection
 from difflib import get_close_matches
 from typing import Any, NamedTuple
 
+from meshnet._util.hostnames import is_in_domain
 from meshnet.containers import selectors
 from meshnet.containers.labels import is_publishable
 from meshnet.containers.selectors import PortRange, Terms
@@ -24,7 +25,6 @@ from meshnet.features.policy.native.specs import (
     RuleSpec,
     is_trusted,
 )
-from meshnet.hostnames import is_in_domain
 from meshnet.settings.text_files import InvalidFileError, decode_text
 from meshnet.settings.toml_syntax import KeyPath, find_line, parse_toml
 from meshnet.settings.toml_writer import format_key

@@ -9,6 +9,7 @@ import asyncio
 import json
 from collections.abc import Awaitable, Mapping, Sequence
 
+from meshnet._util.signals import Signal
 from meshnet.aio.host_calls import (
     CallError,
     HostClient,
@@ -20,7 +21,6 @@ from meshnet.errors import DeliveryError
 from meshnet.features.services.backends.store import ServiceStore
 from meshnet.features.services.model import READY, RESTARTING, ServiceId
 from meshnet.ids import SUPPORTS_SERVICES, PeerName
-from meshnet.signals import Signal
 from meshnet.troubles import join_names
 from meshnet.wire.cursor import sanitise
 

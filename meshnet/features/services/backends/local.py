@@ -18,6 +18,7 @@ from typing import NamedTuple, NoReturn, Self
 
 import attrs
 
+from meshnet._util.signals import Signal
 from meshnet.aio import clock
 from meshnet.aio.shield import wait_shielded
 from meshnet.aio.tasks import Tasks, iter_cooperatively, watch_events
@@ -53,7 +54,6 @@ from meshnet.features.services.backends.store import ServiceStore
 from meshnet.features.services.model import READY, Definition, ServiceId
 from meshnet.ids import Address
 from meshnet.ports import JournalPort, StatePort
-from meshnet.signals import Signal
 from meshnet.troubles import Trouble, join_names
 
 # The status of a bridge port that the node has not read yet.

@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Iterator
 from ipaddress import ip_address
 from typing import NamedTuple, NoReturn, Self
 
+from meshnet._util.signals import Signal
 from meshnet.aio import clock
 from meshnet.aio.shield import wait_shielded
 from meshnet.aio.tasks import wait_readable, watch_events
@@ -35,7 +36,6 @@ from meshnet.linux.firewall.incremental.writer import ModelWriter
 from meshnet.linux.firewall.nftables import TableId
 from meshnet.linux.firewall.service_rules import HAIRPIN_SET, get_hairpin_table_id
 from meshnet.linux.firewall.tables import IP_FAMILIES
-from meshnet.signals import Signal
 from meshnet.troubles import Trouble
 from meshnet.wire.packets import VIP_MAC
 lazy from meshnet.features.services.library import Services

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 
+from meshnet._util.trouble_kinds import Scope, get_kind
 from meshnet.features.view.failure_log import DENIED, LOOKUP, REFUSED, UNANSWERED
 from meshnet.features.view.model.entities import Item, Items, MeshState, build_link_id, is_container
 from meshnet.features.view.model.services import has_ready_backend
-from meshnet.trouble_kinds import Scope, get_kind
 
 # A balancer selects a dead host's backends until it detects the loss, and clients then retransmit.
 _FAILOVER_S = 20.0

@@ -9,6 +9,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from meshnet._util.trouble_kinds import Scope, get_kind
 from meshnet.features.view.facts import TroubleFact
 from meshnet.features.view.links import is_lossy
 from meshnet.features.view.model.entities import (
@@ -19,7 +20,6 @@ from meshnet.features.view.model.entities import (
     compute_id,
     filter_facts,
 )
-from meshnet.trouble_kinds import Scope, get_kind
 
 RANKS = {"bad": 10, "warn": 20, "note": 30}
 """The position in the list, by level."""
