@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
-from functools import partial
 from ipaddress import IPv4Address, IPv6Address
 from typing import NamedTuple
 
@@ -69,14 +68,14 @@ def pack_entry(entry: Entry) -> bytes:
 def parse_entry(packed: bytes) -> Entry:
     """Decode a host or container record, ignoring extra trailing fields. Raises MalformedError."""
     cursor = Cursor(packed)
-    text = partial(cursor.read_text, _MAX_TEXT_BYTES)
     header = _read_header(cursor)
     names, labels, image, since = _read_details(cursor)
     fields = *header, names, labels, image, since
     if not cursor.remaining:
         return Entry(*fields)
     try:
-        extended = *fields, text(), text(), text(), text(), _read_addresses(cursor)
+        health, network, project, hostname = cursor.read_texts(4)
+        extended = *fields, health, network, project, hostname, _read_addresses(cursor)
     except MalformedError:
         # The format allows any bytes here, and all replicas must accept the same entries.
         return Entry(*fields)
@@ -91,7 +90,7 @@ def parse_entry(packed: bytes) -> Entry:
 
 def parse_header(packed: bytes) -> EntryHeader:
     """Decode only the leading fields of a record. Raises MalformedError."""
-    return _read_header(Cursor(packed))
+    return EntryHeader(*_read_header(Cursor(packed)))
 
 
 def validate_entry(packed: bytes) -> None:
@@ -101,23 +100,23 @@ def validate_entry(packed: bytes) -> None:
     _read_details(cursor)
 
 
-def _read_header(cursor: Cursor) -> EntryHeader:
+def _read_header(cursor: Cursor) -> tuple[str, str, bytes, tuple[Address, ...]]:
     if cursor.remaining > MAX_ENDPOINT_BYTES:
         raise MalformedError(f"oversized endpoint: {cursor.remaining} bytes")
-    id_ = cursor.read_text(_MAX_TEXT_BYTES)
-    kind = cursor.read_text(_MAX_TEXT_BYTES)
+    id_, kind = cursor.read_texts(2)
     mac = cursor.read_bytes(cursor.read_u8())
     if not _is_mac(mac):
         raise MalformedError("invalid unicast MAC address")
-    return EntryHeader(id_, kind, mac, _read_addresses(cursor))
+    return id_, kind, mac, _read_addresses(cursor)
 
 
 def _read_details(cursor: Cursor) -> tuple[tuple[str, ...], tuple[tuple[str, str], ...], str, int]:
     """Read a record's names, labels, image and start time."""
-    text = partial(cursor.read_text, _MAX_TEXT_BYTES)
-    names = tuple(text() for _ in range(cursor.read_u8()))
-    labels = tuple((text(), text()) for _ in range(cursor.read_u8()))
-    return names, labels, text(), cursor.read_u64()
+    names = tuple(cursor.read_texts(cursor.read_u8()))
+    texts = cursor.read_texts(2 * cursor.read_u8() + 1)
+    image = texts.pop()
+    labels = tuple(zip(texts[::2], texts[1::2], strict=True))
+    return names, labels, image, cursor.read_u64()
 
 
 def id_in(packed: bytes) -> str:
@@ -176,7 +175,7 @@ def _pack_membership(membership: Membership) -> bytes:
 
 
 def _read_membership(cursor: Cursor) -> Membership:
-    service, state, reason = (cursor.read_text(_MAX_TEXT_BYTES) for _ in range(3))
+    service, state, reason = cursor.read_texts(3)
     ports = _PORT.iter_unpack(cursor.read_bytes(cursor.read_u8() * _PORT.size))
     return Membership(service, state, reason, tuple(ports))
 
@@ -207,11 +206,11 @@ def _pack_list(items: Sequence[bytes]) -> bytes:
 
 
 def _read_addresses(cursor: Cursor) -> tuple[Address, ...]:
-    return tuple(_read_address(cursor) for _ in range(cursor.read_u8()))
+    return tuple([_read_address(cursor) for _ in range(cursor.read_u8())])
 
 
 def _read_address(cursor: Cursor) -> Address:
     size = cursor.read_u8()
     if size not in _FAMILIES:
         raise MalformedError(f"invalid address length: {size} bytes")
-    return _FAMILIES[size](cursor.read_bytes(size))
+    return _FAMILIES[size](cursor.read_uint(size))

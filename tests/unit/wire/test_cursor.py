@@ -1,6 +1,8 @@
 """The cursor bounds-checks every read and rejects unsafe strings."""
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from meshnet.wire.cursor import Cursor, MalformedError, pack_text
 
@@ -53,6 +55,19 @@ def test_strings_round_trip(text: str) -> None:
 def test_invalid_or_unsafe_strings_are_malformed(raw: bytes) -> None:
     with pytest.raises(MalformedError):
         Cursor(raw).read_text(4)
+
+
+@given(st.lists(st.sampled_from(b"\x00\x01\x02a\n\xc2\xa4\x85"), max_size=8), st.integers(0, 3))
+def test_reading_strings_together_equals_reading_each(octets, count):
+    def attempt(read):
+        cursor = Cursor(bytes(octets))
+        try:
+            return read(cursor), cursor.remaining
+        except MalformedError:
+            return None
+
+    each = attempt(lambda cursor: [cursor.read_text(255) for _ in range(count)])
+    assert attempt(lambda cursor: cursor.read_texts(count)) == each
 
 
 @pytest.mark.parametrize("text", ["a" * 5, "\u4e16\u754c", "a\nb", "\x7f"])
