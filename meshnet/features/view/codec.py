@@ -30,7 +30,7 @@ from meshnet.features.view.record import (
 from meshnet.features.view.series import RETENTION_S, Series, SeriesTable, compute_step
 from meshnet.features.view.usage_log import MAX_SAMPLE_INTERVAL_S
 from meshnet.values import parse_value
-from meshnet.wire.cursor import sanitise, sanitise_json
+from meshnet.wire.cursor import is_clean, sanitise_json
 
 RATE_INTERVAL_S = 2
 MAX_LINE_BYTES = 1024 * 1024
@@ -157,11 +157,17 @@ def _round_rates(rates: Rates) -> dict[str, tuple[int, int]]:
 
 
 def parse_line(text: str) -> tuple[float, str, Any]:
-    """Parse a live view telemetry line into (time, kind, value). Raises ValueError if malformed."""
+    """Parse a telemetry line into (time, kind, value), with control characters replaced.
+
+    Raises ValueError if it is malformed.
+    """
     try:
         now, kind, value = json.loads(text)
         if not (isinstance(kind, str) and 0 <= now < _MAX_UPTIME_S):
             raise ValueError("invalid record line")
+        # Without an escape sequence, the strings have only the characters of the line itself.
+        if "\\" in text or not is_clean(text.rstrip("\n")):
+            value = sanitise_json(value)
     except (TypeError, RecursionError) as error:
         raise ValueError(str(error)) from None
     return now, kind, value
@@ -221,7 +227,7 @@ def _parse_text(text: Any) -> str:
     if not isinstance(text, str):
         raise ValueError("expected a string")
     # JSON allows lone surrogates, which UTF-8 cannot encode.
-    return sanitise(text[:_MAX_TEXT_CHARACTERS].encode(errors="replace").decode())
+    return text[:_MAX_TEXT_CHARACTERS].encode(errors="replace").decode()
 
 
 def _parse_failure(fields: Any) -> Failure:
@@ -244,7 +250,7 @@ def _parse_facts(items: Iterable[Sequence[Any]]) -> Iterator[tuple[str, Fact | N
     for key, raw in items:
         if (kind := KINDS.get(key.partition("/")[0])) is not None:
             try:
-                fact = None if raw is None else parse_value(kind, sanitise_json(raw))
+                fact = None if raw is None else parse_value(kind, raw)
             except ValidationError:
                 continue  # A later release may have extended this kind of fact.
             yield key, fact

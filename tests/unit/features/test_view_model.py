@@ -364,6 +364,14 @@ class TestUntrustedInput:
         cluster.trouble("birch", "disk", "full")
         assert cluster.build_page_state().trouble_messages() == ["birch: full."]
 
+    @pytest.mark.parametrize("control", ["\\u001b", "\\n", "\x7f", "\u202e"])
+    def test_control_characters_are_replaced_whether_escaped_or_not(self, cluster, control):
+        cluster.sync()
+        host = {"since": 1.0, "version": "a?b", "labels": {}}
+        line = encode_line(cluster.now, "changes", {"host": host}).decode().replace("?", control)
+        cluster.state.receive(get_peer_name("birch"), line, cluster.time)
+        assert cluster.build_page_state().named("hosts")["birch"]["version"] == "a b"
+
     def test_unknown_kinds_and_fields_are_ignored(self, cluster: FakeCluster):
         cluster.sync()
         host = {"since": 1.0, "version": "9", "labels": {}, "mood": "fine"}
