@@ -60,8 +60,8 @@ from meshnet.ports import Offload
 from meshnet.tap.device import Tap
 lazy from meshnet.features.routes import RouteClient, Routes
 
-# As long as `Mesh.wait_connected` and `Addresses.allocate` wait.
-_SYNC_TIMEOUT_S = 10.0
+# A peer that sends nothing costs two of these, which is as long as `Mesh.wait_connected` waits.
+_SYNC_CHECK_INTERVAL_S = 5.0
 # Longer than nodes take to initialise their range.
 _RANGE_TIMEOUT_S = 5.0
 # Enough on a LAN. A peer that is slower to connect must not delay every program.
@@ -220,10 +220,9 @@ class PeerProcess:
                 return mesh
             try:
                 await mesh.wait_connected()
-                await asyncio.wait_for(mesh.wait_synced(), _SYNC_TIMEOUT_S)
+                await wait_while_syncing(mesh)
             except TimeoutError as error:
-                reason = str(error) or "no peer has sent its state"
-                raise JoinError(f"cannot join: {reason}; check the peers and the secret") from None
+                raise JoinError(f"cannot join: {error}; check the peers and the secret") from None
             if not adopts_mtu or (mtu := _find_overlay_mtu(mesh)) == config.mtu:
                 _advertise_if_local(mesh)
                 mesh.path_changed()  # Dial the discovered peers without the tie-break delay.
@@ -307,6 +306,19 @@ class PeerProcess:
                 calls.send(replies, JoinError(reason))
             case _:
                 assert_never(call)
+
+
+async def wait_while_syncing(mesh: Mesh) -> None:
+    """Wait for the first sync, however large the mesh is. Raises TimeoutError if it stalls."""
+    channels = None
+    while True:
+        try:
+            return await mesh.wait_synced(timeout_s=_SYNC_CHECK_INTERVAL_S)
+        except TimeoutError:
+            previous = channels
+            channels = mesh.report()["channels"]
+            if channels == previous:
+                raise
 
 
 def _identify(endpoints: Endpoints, address: Address) -> calls.Identity | None:
