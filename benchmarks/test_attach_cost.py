@@ -9,8 +9,8 @@ from meshnet.client import Client
 from meshnet.containers.interface_key import InterfaceKey
 from meshnet.containers.plugin_common import attach_interface, detach_ports
 from meshnet.linux.netns import get_netns_path
-from netns.attaching import AUTO, Site
-from netns.tools import find_skip_reason, in_namespace
+from netns.fixtures.attaching import AUTO, Site
+from netns.fixtures.tools import find_skip_reason, in_namespace
 from processes import cpu_with_children_s
 
 pytestmark = [

@@ -14,8 +14,8 @@ from meshnet.cli.lab.hosts import Underlay
 from meshnet.features.endpoints import Entry
 from meshnet.features.endpoints.endpoints import Endpoints
 from meshnet.features.ipam import OWNERS_JOURNAL
-from netns.attaching import AUTO, Box, Host, Site
-from netns.tools import NODE, find_skip_reason, in_namespace, node_arguments, wait_until
+from netns.fixtures.attaching import AUTO, Box, Host, Site
+from netns.fixtures.tools import NODE, find_skip_reason, in_namespace, node_arguments, wait_until
 from processes import rss_mib
 
 pytestmark = [

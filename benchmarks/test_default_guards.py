@@ -15,9 +15,15 @@ from test_policy import build_endpoint_facts
 from meshnet.features.policy import Fact, messages
 from meshnet.features.policy.messages import Reset, SettingsFact, Status
 from meshnet.features.policy.service import run_enforcer
-from netns.attaching import AUTO, CURRENT_RELEASE, Site
-from netns.policies import DATA_PATHS, attach_labelled, wait_for_data_path
-from netns.tools import find_skip_reason, in_namespace, tcp_connection, tcp_listener, udp_socket
+from netns.fixtures.attaching import AUTO, CURRENT_RELEASE, Site
+from netns.fixtures.policies import DATA_PATHS, attach_labelled, wait_for_data_path
+from netns.fixtures.tools import (
+    find_skip_reason,
+    in_namespace,
+    tcp_connection,
+    tcp_listener,
+    udp_socket,
+)
 from processes import cpu_with_children_s, rss_mib
 from support.flow_cache import CACHE_OFF
 from support.former_release import LAST_RELEASE

@@ -20,9 +20,9 @@ from typing import Any
 import pytest
 
 from meshnet.cli.lab.mesh import LabMesh
-from netns.fast_path import VXLAN_PORT, get_paths
-from netns.takeover import TIMEOUT_S, wait_renegotiated
-from netns.tools import assert_succeeds, get_report, wait_until
+from netns.fixtures.fast_path import VXLAN_PORT, get_paths
+from netns.fixtures.takeover import TIMEOUT_S, wait_renegotiated
+from netns.fixtures.tools import assert_succeeds, get_report, wait_until
 from support.guests import SHARE_VARIABLE
 from support.tree import PACKAGE
 from targets import check_target

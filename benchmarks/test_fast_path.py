@@ -27,9 +27,9 @@ from meshnet.linux.fastpath.tunnels import Tunnels
 from meshnet.linux.fastpath.vxlan import VxlanTunnels
 from meshnet.ovs.switch import SwitchTunnels
 from meshnet.ports import Flow, FlowDiff
-from netns.containers import container
-from netns.fast_path import VNI, VXLAN_PORT, start_private_switch
-from netns.tools import in_namespace, pings
+from netns.fixtures.containers import container
+from netns.fixtures.fast_path import VNI, VXLAN_PORT, start_private_switch
+from netns.fixtures.tools import in_namespace, pings
 from processes import cpu_s
 from support.samples import mac
 from targets import check_target

@@ -27,8 +27,8 @@ from meshnet.features.endpoints import CHANNEL, Entry
 from meshnet.features.endpoints.table import EndpointTable
 from meshnet.features.kubernetes.api.records import parse_pod
 from meshnet.features.kubernetes.pods import describe_pod
-from netns.attaching import AUTO, Host, Site
-from netns.tools import find_skip_reason, in_namespace, wait_until
+from netns.fixtures.attaching import AUTO, Host, Site
+from netns.fixtures.tools import find_skip_reason, in_namespace, wait_until
 from support.kubernetes_api import MockApiServer
 from support.kubernetes_objects import Json, make_namespace, make_node, make_pod
 from support.measured_node import MeasuredNode

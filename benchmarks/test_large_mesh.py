@@ -21,8 +21,8 @@ from synthetic_hosts import (
 )
 
 from meshnet.features.endpoints import Entry
-from netns.attaching import AUTO, Host, Site
-from netns.tools import find_skip_reason, in_namespace
+from netns.fixtures.attaching import AUTO, Host, Site
+from netns.fixtures.tools import find_skip_reason, in_namespace
 from processes import anonymous_mib
 from support.former_release import LAST_RELEASE, environment_of_release
 from targets import check_target

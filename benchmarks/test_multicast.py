@@ -12,9 +12,16 @@ import time
 import pytest
 
 from meshnet.cli.lab.mesh import LabMesh
-from netns.containers import BRIDGE, container
-from netns.multicast import PORT, drain, open_sender, subscribe, wait_for_delivery, wait_for_peers
-from netns.tools import get_drops, udp_socket
+from netns.fixtures.containers import BRIDGE, container
+from netns.fixtures.multicast import (
+    PORT,
+    drain,
+    open_sender,
+    subscribe,
+    wait_for_delivery,
+    wait_for_peers,
+)
+from netns.fixtures.tools import get_drops, udp_socket
 from processes import cpu_with_children_s, list_process_tree
 
 pytestmark = pytest.mark.long

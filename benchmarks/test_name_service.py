@@ -17,10 +17,10 @@ from meshnet.cli.lab.hosts import terminate
 from meshnet.features.dns.changes import (
     HostRecords,
 )
-from netns import naming
-from netns.attaching import AUTO, Host, Site
-from netns.naming import Container
-from netns.tools import find_skip_reason, udp_socket, wait_until
+from netns.fixtures import naming
+from netns.fixtures.attaching import AUTO, Host, Site
+from netns.fixtures.naming import Container
+from netns.fixtures.tools import find_skip_reason, udp_socket, wait_until
 from support.names import build_entry, build_zone
 from targets import check_target
 

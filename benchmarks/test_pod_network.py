@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from netns.attaching import Site
-from netns.pods import PodPlugin, start_node
-from netns.routing import get_ruleset
-from netns.tools import devices, find_skip_reason, in_namespace, wait_until
+from netns.fixtures.attaching import Site
+from netns.fixtures.pods import PodPlugin, start_node
+from netns.fixtures.routing import get_ruleset
+from netns.fixtures.tools import devices, find_skip_reason, in_namespace, wait_until
 from processes import cpu_with_children_s
 
 pytestmark = [

@@ -36,8 +36,8 @@ from meshnet.features.endpoints import Entry
 from meshnet.features.kubernetes.manifest import REQUESTS
 from meshnet.features.kubernetes.membership.tracker import Member, pack_member
 from meshnet.ids import KUBERNETES_MEMBERS
-from netns.attaching import Site
-from netns.tools import assert_no_traceback, find_skip_reason, in_namespace
+from netns.fixtures.attaching import Site
+from netns.fixtures.tools import assert_no_traceback, find_skip_reason, in_namespace
 from processes import anonymous_mib, list_process_tree
 from support.kubernetes_api import MockApiServer
 from support.kubernetes_hosts import write_secret

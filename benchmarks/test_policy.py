@@ -22,11 +22,11 @@ from meshnet.features.policy import NAMESPACE, NETWORK_POLICY, POD, Fact, PodFac
 from meshnet.features.policy.engine.guards import GROUP_FWD_MASK
 from meshnet.features.policy.messages import PortFact, Reset, SettingsFact, Status
 from meshnet.features.policy.service import run_enforcer
-from netns.attaching import AUTO, Site
-from netns.firewalls import set_br_netfilter
-from netns.policies import attach_labelled, post_policy, start_hosts, wait_in_force
-from netns.probes import TIMEOUT_S, Probe, Prober
-from netns.tools import find_skip_reason, in_namespace, list_listening_sockets, wait_until
+from netns.fixtures.attaching import AUTO, Site
+from netns.fixtures.firewalls import set_br_netfilter
+from netns.fixtures.policies import attach_labelled, post_policy, start_hosts, wait_in_force
+from netns.fixtures.probes import TIMEOUT_S, Probe, Prober
+from netns.fixtures.tools import find_skip_reason, in_namespace, list_listening_sockets, wait_until
 from processes import cpu_with_children_s, rss_mib
 from support.networkpolicy.cases import ingress
 from support.networkpolicy.overlay import PEERS, pack_slot

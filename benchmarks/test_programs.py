@@ -8,10 +8,10 @@ import sys
 import pytest
 
 from meshnet.cli.lab.hosts import Underlay, terminate
-from netns.attaching import Site
-from netns.policies import post_policy, start_hosts
-from netns.programs import RUN, SECRET, TIMEOUT_S, read_output, skip_unless_user_can_run
-from netns.tools import PASSWORD, find_skip_reason, list_listening_sockets, wait_until
+from netns.fixtures.attaching import Site
+from netns.fixtures.policies import post_policy, start_hosts
+from netns.fixtures.programs import RUN, SECRET, TIMEOUT_S, read_output, skip_unless_user_can_run
+from netns.fixtures.tools import PASSWORD, find_skip_reason, list_listening_sockets, wait_until
 from targets import check_target
 
 pytestmark = [

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from netns import office
-from netns.attaching import Site
-from netns.tools import find_skip_reason, wait_until
+from netns.fixtures import office
+from netns.fixtures.attaching import Site
+from netns.fixtures.tools import find_skip_reason, wait_until
 from targets import check_target
 
 pytestmark = [

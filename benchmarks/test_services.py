@@ -23,11 +23,11 @@ from meshnet.features.services.directory import Directory
 from meshnet.ids import PeerName
 from meshnet.linux.firewall import nftables
 from meshnet.linux.firewall.incremental.writer import ModelWriter
-from netns.attaching import AUTO, Site
-from netns.firewalls import set_br_netfilter
-from netns.policies import attach_labelled, start_hosts
-from netns.probes import TIMEOUT_S
-from netns.tools import find_skip_reason, in_namespace, list_listening_sockets, wait_until
+from netns.fixtures.attaching import AUTO, Site
+from netns.fixtures.firewalls import set_br_netfilter
+from netns.fixtures.policies import attach_labelled, start_hosts
+from netns.fixtures.probes import TIMEOUT_S
+from netns.fixtures.tools import find_skip_reason, in_namespace, list_listening_sockets, wait_until
 
 pytestmark = [
     pytest.mark.long,

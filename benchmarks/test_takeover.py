@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from meshnet.cli.lab.mesh import LabMesh
-from netns.takeover import TIMEOUT_S, NumberedStream, take_over
-from netns.tools import find_skip_reason, pings, wait_until
+from netns.fixtures.takeover import TIMEOUT_S, NumberedStream, take_over
+from netns.fixtures.tools import find_skip_reason, pings, wait_until
 from support.prerequisites import has_esp
 from targets import check_target
 from tunnels.ovs_probe import has_datapath

@@ -19,7 +19,7 @@ from meshnet.testing import MemoryOffloadPort
 from meshnet.wire.ciphers import CIPHERS, CipherId
 from meshnet.wire.offload.tx_buffer import SuperFrame
 from meshnet.wire.offload.virtio import VIRTIO_HEADER_BYTES
-from netns.tools import find_skip_reason, tcp_connection, tcp_listener
+from netns.fixtures.tools import find_skip_reason, tcp_connection, tcp_listener
 from support.data_path_pair import create_data_path_pair, receive_burst, split_burst
 from support.inner_frames import TO, super_frame
 from support.samples import endpoint, ethernet

@@ -29,13 +29,13 @@ def test_the_median_of_each_measurement_is_within_its_limit(tier):
 @pytest.mark.timeout(3600)
 def test_the_page_shows_each_planted_fault_within_its_limit(monkeypatch):
     monkeypatch.setenv("DEEP", "1")
-    check_medians("planted faults", ["tests/netns/test_netns_compose.py::TestPlantedFaults"])
+    check_medians("planted faults", ["tests/netns/containers/test_compose.py::TestPlantedFaults"])
 
 
 @pytest.mark.timeout(3600)
 def test_each_path_through_nat_and_over_tcp_comes_up_within_its_limit(monkeypatch):
     monkeypatch.setenv("DEEP", "1")
-    files = [f"tests/netns/test_netns_{name}.py" for name in ("nat_traversal", "tcp_fallback")]
+    files = [f"tests/netns/underlay/test_{name}.py" for name in ("nat_traversal", "tcp_fallback")]
     check_medians("NAT and blocked UDP", ["-m", "timed", *files])
 
 

@@ -11,10 +11,10 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from meshnet.cli.lab.hosts import terminate
-from netns.attaching import AUTO, Site
-from netns.cgroups import Cgroup
-from netns.policies import attach_labelled
-from netns.tools import find_skip_reason, list_listening_sockets, wait_until
+from netns.fixtures.attaching import AUTO, Site
+from netns.fixtures.cgroups import Cgroup
+from netns.fixtures.policies import attach_labelled
+from netns.fixtures.tools import find_skip_reason, list_listening_sockets, wait_until
 from support.view_client import run_view
 from support.view_costs import ROUNDS, CpuAccounts, iter_variants, report_share, report_view_shares
 

@@ -23,9 +23,9 @@ from meshnet.cli.lab.hosts import terminate
 from meshnet.client import Client
 from meshnet.features.view.failure_log import Failure
 from meshnet.features.view.lifecycle import TOPIC
-from netns.attaching import AUTO, Box, Host, Site
-from netns.policies import attach_labelled
-from netns.tools import (
+from netns.fixtures.attaching import AUTO, Box, Host, Site
+from netns.fixtures.policies import attach_labelled
+from netns.fixtures.tools import (
     find_skip_reason,
     in_namespace,
     list_listening_sockets,

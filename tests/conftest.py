@@ -15,6 +15,7 @@ from support.engines import add_unpacked_to_environment
 from support.matrix import IS_DEEP, SEARCH_SEED, is_deep_only, is_search_only, is_searched
 from support.shared_tests import register_shared_tests
 
+_HERE = Path(__file__).parent
 # Each xdist worker collects all tests, so further workers would only use memory.
 _MAX_WORKERS = 8
 # These tiers do not use hypothesis, whose import would add a third to the start of each part.
@@ -71,7 +72,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_pycollect_makemodule(module_path: Path) -> None:
-    if module_path.parent.name not in _SYSTEM_TIERS:
+    if not any(module_path.is_relative_to(_HERE / tier) for tier in _SYSTEM_TIERS):
         import support.hypothesis_profiles  # noqa: F401
 
 

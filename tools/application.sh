@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Unpacks the servers of tests/netns/test_netns_application.py into .venv/application: tools/application.sh
+# Unpacks the servers of tests/netns/scenarios/test_application.py into .venv/application: tools/application.sh
 #
 # Prometheus and Alertmanager come from Debian, and the others from conda-forge through micromamba. Nothing is installed.
 

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Builds a bare Debian with systemd, but without Python, in .venv/engines/debian/SUITE: tools/debian-root.sh SUITE
-# tests/netns/debian.py boots it. The root appears only when it is complete, and is rebuilt when this script changes.
+# tests/netns/fixtures/debian.py boots it. The root appears only when it is complete, and is rebuilt when this script changes.
 
 # shellcheck source=tools/lib.sh
 . "$(dirname "$0")/lib.sh"

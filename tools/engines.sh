@@ -102,7 +102,7 @@ if [ -e "$engines/.dockerd" ]; then
   ln -sf xtables-nft-multi "$engines/usr/sbin/iptables"
   ln -sf xtables-nft-multi "$engines/usr/sbin/ip6tables"
 fi
-# tests/netns/compose.py runs Compose, and the servers of examples/compose, from this tree.
+# tests/netns/fixtures/compose.py runs Compose, and the servers of examples/compose, from this tree.
 (
   engines=$engines/compose
   # shellcheck disable=SC2016  # awk expands it
@@ -112,7 +112,7 @@ fi
   get redis-package redis-tools
   get memcached-package memcached
 )
-# tests/netns/firewalls.py overlays this tree on a test host's /usr. The names given to `get` are not programs, because
+# tests/netns/fixtures/firewalls.py overlays this tree on a test host's /usr. The names given to `get` are not programs, because
 # the tests need the packages' default configuration even if the host has these firewalls.
 (
   engines=$engines/firewalls

@@ -10,7 +10,7 @@ from pathlib import Path
 from PIL import Image
 from playwright.sync_api import expect
 
-from netns.compose_screenshots import deploy_and_capture
+from netns.fixtures.compose_screenshots import deploy_and_capture
 from support import sample_meshes
 from support.browser import get_pixel, launch_chromium, open_page, wait_for_js
 from support.emulated_node import run_view

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from kubernetes.addon import AddOn
 from kubernetes.cluster import Cluster
 from kubernetes.workloads import ALL_FAMILIES, Pod, build_service
-from netns.cached import SERVER_PORT
-from netns.probes import Probe, Prober
-from netns.standing import CONTINUES, Route, Standing
+from netns.fixtures.cached import SERVER_PORT
+from netns.fixtures.probes import Probe, Prober
+from netns.fixtures.standing import CONTINUES, Route, Standing
 
 SERVICE_PORT = 7002
 

@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 
 from kubernetes.hosts import Host, run
 from meshnet.version import __version__
-from netns.docker import UPDATE_LINKER_CACHE
+from netns.fixtures.docker import UPDATE_LINKER_CACHE
 from support.former_release import unpack_project
 from support.tree import ROOT
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from kubernetes.cluster import Cluster
 from kubernetes.workloads import Pod
-from netns.probes import Probe, Prober
+from netns.fixtures.probes import Probe, Prober
 from support.flow_cache import MIN_DATAGRAM_BYTES
 
 _PORT = 81

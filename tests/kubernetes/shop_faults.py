@@ -1,4 +1,4 @@
-"""The faults of netns/compose_faults.py, as they occur on Kubernetes.
+"""The faults of netns/fixtures/compose_faults.py, as they occur on Kubernetes.
 
 Each fault is a context manager that repairs it on exit. It yields the Unix time at which the fault
 began, or an earlier one.
@@ -14,7 +14,7 @@ from kubernetes.addon import get_condition, is_ready
 from kubernetes.hosts import wait_until
 from kubernetes.policies import build_policy
 from kubernetes.workloads import locate_pod
-from netns.compose_faults import Fault
+from netns.fixtures.compose_faults import Fault
 from support.symptoms import Symptom
 
 _LOSS_PERCENT = 20

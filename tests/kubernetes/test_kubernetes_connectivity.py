@@ -27,7 +27,7 @@ from kubernetes.workloads import (
     get_cluster_ip,
     wait_for_response,
 )
-from netns.cached import Connection
+from netns.fixtures.cached import Connection
 from support.flow_cache import CACHE_OPTIONS, LIFETIME_S, expect_hits, warm_up
 from support.matrix import IS_DEEP
 

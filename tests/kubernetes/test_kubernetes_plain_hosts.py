@@ -12,7 +12,7 @@ from kubernetes.cluster import POD_RANGE, get_node_address
 from kubernetes.hosts import wait_until
 from kubernetes.images import ENGINES
 from kubernetes.workloads import SERVE, wait_for_response
-from netns.docker import UPDATE_LINKER_CACHE
+from netns.fixtures.docker import UPDATE_LINKER_CACHE
 
 MESHNET = Path(sys.executable).with_name("meshnet")
 BUSYBOX = ENGINES / "host-root/usr/bin/busybox"

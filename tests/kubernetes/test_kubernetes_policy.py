@@ -20,8 +20,8 @@ from kubernetes.hosts import CommandError, wait_until
 from kubernetes.images import BUSYBOX_IMAGE
 from kubernetes.policies import build_policy
 from kubernetes.workloads import ALL_FAMILIES, build_pod, ensure_standard_pods, locate_pod
-from netns.cached_probes import CachedFlows
-from netns.probes import Probe, Prober
+from netns.fixtures.cached_probes import CachedFlows
+from netns.fixtures.probes import Probe, Prober
 from support.flow_cache import CACHE_OPTIONS
 from support.matrix import IS_DEEP
 from support.networkpolicy import cases, oracle

@@ -13,12 +13,12 @@ from kubernetes.cluster import get_pod_range
 from kubernetes.hosts import run, wait_until
 from kubernetes.policies import STANDARD_POLICIES
 from kubernetes.workloads import build_pod, wait_for_pods, wait_for_response
-from netns import forged_frames
-from netns.cached import Connection
-from netns.cached_probes import cache_frames
-from netns.forged_frames import MARKER_BYTES, Identity
-from netns.probes import Probe, Prober
-from netns.tools import Capture, mac_address, raw_socket
+from netns.fixtures import forged_frames
+from netns.fixtures.cached import Connection
+from netns.fixtures.cached_probes import cache_frames
+from netns.fixtures.forged_frames import MARKER_BYTES, Identity
+from netns.fixtures.probes import Probe, Prober
+from netns.fixtures.tools import Capture, mac_address, raw_socket
 from support.flow_cache import CACHE_OPTIONS, expect_hits, warm_up
 from support.matrix import deep_only
 

@@ -1,7 +1,7 @@
 """A pod reaches a LAN through a subnet route whose gateway is another Node."""
 
-from netns import office
-from netns.attaching import Site
+from netns.fixtures import office
+from netns.fixtures.attaching import Site
 from support.matrix import deep_only
 
 

@@ -291,7 +291,7 @@ def test_invalid_interval_is_a_usage_error(command: list[str], seconds: str) -> 
     assert (done.returncode, done.stderr.count("\n")) == (2, 1), done.stderr
 
 
-# The examples in the help. tests/netns/test_netns_docs.py runs those of `meshnet lab`.
+# The examples in the help. tests/netns/lab/test_help_examples.py runs those of `meshnet lab`.
 
 # These commands leave the host unchanged. An example may need the effect of an earlier one.
 EXECUTED = (

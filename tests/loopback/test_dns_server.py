@@ -17,7 +17,7 @@ import pytest
 from fuzz.harness import load
 from meshnet.client import Client
 from meshnet.errors import ApiError
-from netns.tools import get_error_line, wait_until
+from netns.fixtures.tools import get_error_line, wait_until
 from processes import rss_mib
 from support.cli import run_cli
 from support.matrix import deep_only

@@ -17,7 +17,7 @@ from meshnet.features.cni.protocol import (
     parse_config,
 )
 from meshnet.linux.firewall.port_mappings import PortMapping, check_mappings
-from netns.tools import meshnet
+from netns.fixtures.tools import meshnet
 
 CONFIG = {"cniVersion": "1.1.0", "name": "mesh"}
 ADD = {"CNI_COMMAND": "ADD", "CNI_CONTAINERID": "f" * 64, "CNI_NETNS": "/", "CNI_IFNAME": "eth0"}

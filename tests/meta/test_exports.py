@@ -88,7 +88,7 @@ def test_layer_works_without_the_runtime_and_the_node(package: ModuleType) -> No
 
 @pytest.mark.parametrize("package", [meshnet.wire, meshnet.crdt])
 def test_program_in_the_docstring_of_a_layer_runs(package: ModuleType) -> None:
-    """The other layers need root: see tests/netns/test_netns_layers.py."""
+    """The other layers need root: see tests/netns/library/test_layers.py."""
     exec(get_docstring_program(package), {})
 
 

@@ -55,7 +55,7 @@ class Project:
         for name in ("deps", "engines", "vm", "debian-root"):
             self.write(f"tools/{name}.sh", "#!/bin/sh\n")
         for name in ("one", "two"):
-            self.add_scenario(name, f"tests/netns/test_netns_{name}.py", PASSING)
+            self.add_scenario(name, f"tests/netns/test_{name}.py", PASSING)
         for name in ("pyproject.toml", "tests/conftest.py"):
             shutil.copy(ROOT / name, root / name)
         (root / "tests/support").symlink_to(ROOT / "tests/support")
@@ -121,15 +121,15 @@ def test_tier_in_which_no_test_ran_fails(outcomes, skips, failing_modes):
 @pytest.mark.slow
 class TestRuns:
     def test_system_test_that_passes_alone_is_named_as_flaky(self, project):
-        project.write("tests/netns/test_netns_one.py", PASSING + FLAKY)
+        project.write("tests/netns/test_one.py", PASSING + FLAKY)
         assert project.run("system", "netns") == (0, ["netns/one", "netns/one-retry", "netns/two"])
         [flaky] = project.list_lines("FLAKY")
-        assert flaky.startswith("tests/netns/test_netns_one.py::test_flaky ")
+        assert flaky.startswith("tests/netns/test_one.py::test_flaky ")
         assert project.output.endswith("\n3 passed, 0 failed, 0 skipped\n")
         assert project.run("system", "netns/two") == (0, ["netns/two"]), "no result is reused"
 
     def test_system_suite_runs_only_the_essential_tests(self, project):
-        project.write("tests/netns/test_netns_unlisted.py", FAILING)
+        project.write("tests/netns/test_unlisted.py", FAILING)
         project.write("tests/sim/test_sim_unlisted.py", FAILING)
         text = f"{FAILING}from support.matrix import deep_only\n@deep_only\n{PASSING}"
         text += "def test_passes_not(): assert False\n"
@@ -152,7 +152,7 @@ class TestRuns:
             "skipped": "import pytest\ndef test_skips(): pytest.skip('needs root')",
         }
         for name, text in texts.items():
-            project.add_scenario(f"{name}-failure", f"tests/netns/test_netns_{name}.py", text)
+            project.add_scenario(f"{name}-failure", f"tests/netns/test_{name}.py", text)
         assert project.run("system", "netns", CI="true")[0] == 1
         failed = {line.partition(":")[0] for line in project.list_lines("FAILED")}
         assert failed == {f"netns/{name}" for name in texts}
@@ -165,9 +165,9 @@ class TestRuns:
         assert len(project.list_lines("FAILED")) == 2
 
     def test_deep_runs_only_what_has_not_passed_on_these_files(self, project):
-        project.write("tests/netns/test_netns_one.py", FAILING)
+        project.write("tests/netns/test_one.py", FAILING)
         assert project.run("deep", "netns") == (1, ["netns/one", "netns/one-retry", "netns/two"])
-        project.write("tests/netns/test_netns_one.py", PASSING)
+        project.write("tests/netns/test_one.py", PASSING)
         assert project.run("deep", "netns", "--summary") == (1, [])
         assert project.run("deep", "netns") == (0, ["netns/one"])
         project.write("docs/guide.md", "Prose.")
@@ -177,9 +177,14 @@ class TestRuns:
 
     def test_deep_stores_no_pass_of_a_part_whose_files_changed_meanwhile(self, project):
         text = "import pathlib\ndef test_edits(): pathlib.Path(__file__).touch()"
-        project.write("tests/netns/test_netns_one.py", text)
+        project.write("tests/netns/test_one.py", text)
         assert project.run("deep", "netns/one") == (1, ["netns/one"])
         assert project.run("deep", "netns/one", "--summary") == (1, [])
+
+    def test_directory_selects_the_parts_of_its_files(self, project):
+        for name in ("dns/test_one", "dns_other/test_one"):
+            project.write(f"tests/netns/{name}.py", PASSING)
+        assert project.run("deep", "netns/dns") == (0, ["netns/dns/one"])
 
     def test_unknown_part_and_narrowed_matrix_are_refused(self, project):
         assert project.run("deep", "netns ntens") == (1, [])
@@ -194,12 +199,12 @@ class TestRuns:
     @pytest.mark.skipif(os.geteuid() != 0, reason="not on this machine: root")
     def test_search_runs_the_soak_test_once_if_it_has_the_time(self, project):
         text = f"from support.matrix import search_only\npytestmark = search_only\n{FAILING}"
-        project.write("tests/netns/test_netns_soak.py", text)
+        project.write("tests/netns/scenarios/test_soak.py", text)
         assert project.run("search", "--minutes=29")[0] == 1
         assert project.list_lines("FAILED") == []
         assert project.run("search", "--minutes=30")[0] == 1
         [command] = project.list_lines("FAILED")
-        assert "test_netns_soak.py::test_fails " in command
+        assert "test_soak.py::test_fails " in command
 
     def test_deep_runs_only_the_found_seeds_of_a_searched_test(self, project):
         text = """import pytest

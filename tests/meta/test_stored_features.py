@@ -1,4 +1,4 @@
-"""netns/test_netns_features_alone.py has a row for each feature that stores state."""
+"""netns/scenarios/test_features_alone.py has a row for each feature that stores state."""
 
 import re
 

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from meshnet.cli.lab.mesh import LabMesh
-from netns.attaching import Site
-from netns.bare_host import BareHost
-from netns.containers import BRIDGE
-from netns.tools import PASSWORD, find_skip_reason, running_mesh
+from netns.fixtures.attaching import Site
+from netns.fixtures.bare_host import BareHost
+from netns.fixtures.containers import BRIDGE
+from netns.fixtures.tools import PASSWORD, find_skip_reason, running_mesh
 
 _HERE = Path(__file__).parent
 

@@ -104,7 +104,7 @@ def _select_parts(parts: list[Part], patterns: list[str], noun: str = "part") ->
     for pattern in patterns:
         if not any(part.matches(pattern) for part in parts):
             tiers = ", ".join(dict.fromkeys(part.tier for part in parts))
-            hint = f"use TIER, or TIER/SUBJECT for test_[TIER_]SUBJECT.py, of {tiers}"
+            hint = f"use TIER[/DIRECTORY][/SUBJECT] for test_[TIER_]SUBJECT.py, of {tiers}"
             sys.exit(f"meshnet: no {noun} matches {pattern!r}: {hint}")
     return [part for part in parts if any(map(part.matches, patterns or ["*"]))]
 

@@ -16,6 +16,8 @@ from pathlib import Path, PurePath
 from runner.suites import Part
 
 _MODULE_ROOTS = ("tests/", "benchmarks/")
+# pytest imports these from each directory above a test file.
+_IMPLICIT_MODULES = ("conftest.py", "__init__.py")
 # The tests of `meta` read the whole tree.
 _READS_EVERYTHING = "meta"
 # Most system tests import this module, which reads its pages from the git history.
@@ -52,8 +54,10 @@ class Inputs:
             return set(self._times)
         prefixes = tuple(f"{path}/" for path in part.paths)
         found = {name for name in self._modules if f"{name}/".startswith(prefixes)}
-        conftests = {str(each / "conftest.py") for name in found for each in PurePath(name).parents}
-        found |= conftests & self._times.keys()
+        parents = {parent for name in found for parent in PurePath(name).parents}
+        found |= {
+            str(each / name) for each in parents for name in _IMPLICIT_MODULES
+        } & self._modules
         unread = list(found)
         while unread:
             new = self._list_references(unread.pop()) - found

@@ -18,7 +18,7 @@ _ROOT_TIERS = ("browser", "netns")
 # Tests use the seeds below this one.
 _MIN_SEED = 1_000_000
 # The soak test has no seed, so a search runs it only once. Its limits are set for this duration.
-_SOAK, _SOAK_MINUTES = "netns/soak", 30
+_SOAK, _SOAK_MINUTES = "netns/scenarios/soak", 30
 _SOAK_SETUPS = ("deep", "debian")
 
 
@@ -26,10 +26,8 @@ def list_search_parts() -> Iterator[Part]:
     """Yield a part for each file of randomised or soak tests that this user can run."""
     for tier in _TIERS + (_ROOT_TIERS if os.geteuid() == 0 else ()):
         tier_setups = ["system" if tier in _ROOT_TIERS else "test"]
-        names = {path: name for name, path in list_files(tier)}
-        for path in sorted(Path("tests", tier).rglob("test_*.py")):
+        for name, path in list_files(tier):
             if re.search(r"\bseeds\(|\bsearch_only\b|^from hypothesis", path.read_text(), re.M):
-                name = names.get(path, f"{tier}/{path.stem.removeprefix('test_')}")
                 setups = _SOAK_SETUPS if name == _SOAK else tier_setups
                 yield build_part(
                     name, [path], "--timeout 600", setups, {"HYPOTHESIS_PROFILE": "dev"}

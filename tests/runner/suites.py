@@ -20,7 +20,7 @@ _UNDIVIDED_TIERS = ("vectors", "meta", "unit", "fuzz", "portable")
 # `make test-system` runs all slow tests of these tiers. Of the others, it runs the essential tests.
 _TIERS_WITH_CHEAP_SLOW_TESTS = ("unit", "property", "fuzz", "loopback")
 # Only `make search` runs tests of these files. Remove a file when a seed has found a fault in it.
-_SEARCH_ONLY_PARTS = ("netns/policy_churn", "netns/soak")
+_SEARCH_ONLY_PARTS = ("netns/policy/churn", "netns/scenarios/soak")
 
 _LINTERS = {
     "mypy": ".venv/bin/mypy",
@@ -43,7 +43,7 @@ _DEEP_SETUPS = {
     "browser": ("deep",),
     "kubernetes": ("deep",),
     "netns": ("deep", "kernels", "debian"),
-    "netns/application": ("deep", "application"),
+    "netns/scenarios/application": ("deep", "application"),
     "portable": ("wine",),
     "uml": ("deep",),
     "vm": ("deep", "kernels"),
@@ -87,7 +87,8 @@ class Part(NamedTuple):
         return self.has_deadlines or self.tier == "vm"
 
     def matches(self, pattern: str) -> bool:
-        return fnmatchcase(self.name, pattern) or self.tier == pattern
+        """Return True if ``pattern`` is a glob of the part's name, its tier or its directory."""
+        return fnmatchcase(self.name, pattern) or self.name.startswith(f"{pattern}/")
 
 
 def build_part(
@@ -108,9 +109,9 @@ def build_part(
 
 def list_files(tier: str) -> Iterator[tuple[str, Path]]:
     """Yield the test files of a tier, each with the name of its part."""
-    for path in sorted(Path("tests", tier).glob("test_*.py")):
+    for path in sorted(Path("tests", tier).rglob("test_*.py")):
         subject = path.stem.removeprefix("test_").removeprefix(f"{tier}_")
-        yield f"{tier}/{subject}", path
+        yield f"{path.parent.relative_to('tests')}/{subject}", path
 
 
 def list_setups(parts: Iterable[Part]) -> list[Part]:

@@ -10,4 +10,4 @@ _MODULES = ("defaults", "diagnosis", "eviction", "fast_path", "survival")
 @cache
 def register_shared_tests():
     """Register the modules only once, because pytest rejects one that is already imported."""
-    pytest.register_assert_rewrite(*(f"netns.{name}" for name in _MODULES))
+    pytest.register_assert_rewrite(*(f"netns.fixtures.{name}" for name in _MODULES))

@@ -10,7 +10,7 @@ import statistics
 import subprocess
 import time
 
-from netns.cgroups import Cgroup
+from netns.fixtures.cgroups import Cgroup
 
 ROUNDS = 5
 # A benchmark-only feature that replaces the view with one that does nothing.

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from meshnet.cli.lab import mesh
-from netns.tools import TIMEOUT_SCALE
+from netns.fixtures.tools import TIMEOUT_SCALE
 from support.guests import IS_GUEST, Guest, build_pytest_command, send_report
 from support.matrix import IS_DEEP
 from uml.machine import find_skip_reason, run_in_guest

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from netns.test_netns_container_meter import (  # noqa: F401
+from netns.view.test_container_meter import (  # noqa: F401
     lab,
     test_usage_is_credited_only_while_the_cgroup_is_the_containers_own,
 )

@@ -26,8 +26,8 @@ from meshnet.linux.fastpath.tunnels import Tunnels
 from meshnet.linux.netlink import RequestMessage, request_batch
 from meshnet.ovs.odp import OdpTunnels
 from meshnet.ports import EspKey, Flow, FlowDiff, Seal
-from netns.containers import container
-from netns.fast_path import (
+from netns.fixtures.containers import container
+from netns.fixtures.fast_path import (
     FALLBACKS,
     MAX_FAILOVER_S,
     OUTAGES,
@@ -50,7 +50,7 @@ from netns.fast_path import (
     wait_for_pings,
     without_underlay_ipv6,
 )
-from netns.tools import (
+from netns.fixtures.tools import (
     MARKER_BYTES,
     Capture,
     PingStream,

@@ -2,7 +2,7 @@
 
 import pytest
 
-from netns.floating import check_floating_address
+from netns.fixtures.floating import check_floating_address
 from support.matrix import deep_only
 
 

@@ -3,9 +3,9 @@
 import subprocess
 from pathlib import Path
 
-from netns.attaching import AUTO, Site
-from netns.policies import attach_labelled
-from netns.probes import Prober, list_probes
+from netns.fixtures.attaching import AUTO, Site
+from netns.fixtures.policies import attach_labelled
+from netns.fixtures.probes import Prober, list_probes
 
 POLICY = '[db]\nselect = "service=db"\naccept = [{ from = "service=api" }]\n'
 BLOCKED = "policy-containers-blocked"

@@ -2,10 +2,10 @@
 
 import subprocess
 
-from netns.attaching import AUTO, Site
-from netns.policies import attach_labelled
-from netns.services import TIMEOUT_S
-from netns.tools import wait_until
+from netns.fixtures.attaching import AUTO, Site
+from netns.fixtures.policies import attach_labelled
+from netns.fixtures.services import TIMEOUT_S
+from netns.fixtures.tools import wait_until
 
 
 def test_dns_gives_the_backends_on_a_kernel_that_cannot_balance(tmp_path):

@@ -6,8 +6,8 @@ from pathlib import Path
 
 from meshnet.cli.lab.hosts import Underlay
 from meshnet.cli.lab.mesh import LabHost, LabMesh
-from netns.takeover import TakeoverContract
-from netns.tools import MARKER_BYTES, Capture, marker_stream
+from netns.fixtures.takeover import TakeoverContract
+from netns.fixtures.tools import MARKER_BYTES, Capture, marker_stream
 from support.matrix import deep_only
 
 

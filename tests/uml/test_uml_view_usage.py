@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from netns.engines import IMAGE
-from netns.test_netns_view_usage import (  # noqa: F401
+from netns.fixtures.engines import IMAGE
+from netns.view.test_usage import (  # noqa: F401
     BUSY,
     LISTENERS,
     MIB,

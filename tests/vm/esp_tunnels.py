@@ -5,7 +5,7 @@ import os
 import subprocess
 
 from meshnet.cli.lab.hosts import Underlay
-from netns.tools import MARKER_BYTES, Capture, assert_succeeds
+from netns.fixtures.tools import MARKER_BYTES, Capture, assert_succeeds
 from support.samples import ethernet
 from vm.ipsec_flush import TunnelEnd
 

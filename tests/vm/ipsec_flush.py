@@ -16,9 +16,15 @@ from meshnet.ovs.odp import OdpTunnels
 from meshnet.ovs.stale_tunnels import remove_tunnels
 from meshnet.ovs.switch import SwitchTunnels
 from meshnet.ports import EspKey, Flow, FlowDiff, Seal
-from netns.containers import BRIDGE
-from netns.fast_path import VNI, VXLAN_PORT, KernelHost, NamespaceProxy, start_private_switch
-from netns.tools import MARKER_BYTES, Capture, in_namespace, udp_socket, wait_until
+from netns.fixtures.containers import BRIDGE
+from netns.fixtures.fast_path import (
+    VNI,
+    VXLAN_PORT,
+    KernelHost,
+    NamespaceProxy,
+    start_private_switch,
+)
+from netns.fixtures.tools import MARKER_BYTES, Capture, in_namespace, udp_socket, wait_until
 from support.samples import ethernet, mac
 
 _TIMEOUT_S, _SILENCE_S = 10, 0.1

@@ -10,14 +10,14 @@ import pytest
 
 from meshnet.cli.lab.hosts import Underlay
 from meshnet.wire.key_lifetime import REJECT_AFTER_S
-from netns import diagnosis
-from netns.attaching import Site
-from netns.cached import Connection
-from netns.defaults import DefaultsContract
-from netns.diagnosis import DiagnosisContract
-from netns.eviction import LockedMesh, check_esp_eviction
-from netns.survival import Scene
-from netns.tools import wait_until
+from netns.fixtures import diagnosis
+from netns.fixtures.attaching import Site
+from netns.fixtures.cached import Connection
+from netns.fixtures.defaults import DefaultsContract
+from netns.fixtures.diagnosis import DiagnosisContract
+from netns.fixtures.eviction import LockedMesh, check_esp_eviction
+from netns.fixtures.survival import Scene
+from netns.fixtures.tools import wait_until
 from support.flow_cache import has_cache
 from support.matrix import deep_only
 from vm.checks import assert_no_kernel_warning

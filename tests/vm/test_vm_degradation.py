@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from meshnet.linux.kernel import FEATURES
-from netns.attaching import AUTO, Site
-from netns.degradation import USES, Scenario, check_host
-from netns.probes import TIMEOUT_S
-from netns.tools import wait_until
+from netns.fixtures.attaching import AUTO, Site
+from netns.fixtures.degradation import USES, Scenario, check_host
+from netns.fixtures.probes import TIMEOUT_S
+from netns.fixtures.tools import wait_until
 from support.matrix import deep_only
 
 pytestmark = deep_only

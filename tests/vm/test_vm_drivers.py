@@ -2,7 +2,7 @@
 
 import pytest
 
-from netns.fast_path import start_private_switch
+from netns.fixtures.fast_path import start_private_switch
 from support.matrix import deep_only
 from vm.ipsec_flush import check_ipsec_flush
 from vm.test_vm_defaults import EspContract

@@ -13,8 +13,8 @@ import pytest
 from meshnet.cli.lab.hosts import Underlay
 from meshnet.ovs.odp import OdpTunnels
 from meshnet.ports import EspKey, FlowDiff
-from netns.fast_path import is_plaintext_delivered, split_ip_frame
-from netns.tools import (
+from netns.fixtures.fast_path import is_plaintext_delivered, split_ip_frame
+from netns.fixtures.tools import (
     MARKER_BYTES,
     Capture,
     assert_succeeds,

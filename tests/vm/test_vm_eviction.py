@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from netns.attaching import Site
-from netns.eviction import LockedMesh, check_esp_eviction, run_traffic
-from netns.fast_path import start_private_switch
+from netns.fixtures.attaching import Site
+from netns.fixtures.eviction import LockedMesh, check_esp_eviction, run_traffic
+from netns.fixtures.fast_path import start_private_switch
 from support.flow_cache import expect_hits
 from support.matrix import deep_only
 from vm.checks import assert_no_kernel_warning

@@ -15,14 +15,21 @@ import pytest
 from meshnet.cli.lab.hosts import UNDERLAY_IPV4
 from meshnet.client import Client
 from meshnet.wire.fast_path import ESP_CIPHER_NAME
-from netns.attaching import Site
-from netns.balancing import create_service, list_addresses
-from netns.cached import SERVER_PORT, Connection
-from netns.deployment import Deployment
-from netns.fast_path import split_ip_frame, start_private_switch
-from netns.policies import attach_labelled, post_policy, wait_in_force
-from netns.test_netns_flow_cache import POLICY, stopped
-from netns.tools import MARKER_BYTES, Capture, assert_succeeds, mac_address, run_command, wait_until
+from netns.data_path.test_flow_cache import POLICY, stopped
+from netns.fixtures.attaching import Site
+from netns.fixtures.balancing import create_service, list_addresses
+from netns.fixtures.cached import SERVER_PORT, Connection
+from netns.fixtures.deployment import Deployment
+from netns.fixtures.fast_path import split_ip_frame, start_private_switch
+from netns.fixtures.policies import attach_labelled, post_policy, wait_in_force
+from netns.fixtures.tools import (
+    MARKER_BYTES,
+    Capture,
+    assert_succeeds,
+    mac_address,
+    run_command,
+    wait_until,
+)
 from support.flow_cache import TIMEOUT_S, expect_hits, read_counter
 from support.matrix import deep_only
 from vm.checks import assert_no_kernel_warning

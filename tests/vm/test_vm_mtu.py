@@ -4,7 +4,7 @@ import pytest
 
 from meshnet.cli.lab.mesh import LabMesh
 from meshnet.wire.fast_path import ESP_CIPHER_NAME
-from netns.tools import get_report, pings, wait_until
+from netns.fixtures.tools import get_report, pings, wait_until
 from support.matrix import deep_only
 
 # `meshnet install` and the Kubernetes add-on create this bridge by default.

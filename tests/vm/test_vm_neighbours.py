@@ -11,7 +11,7 @@ import pytest
 
 from meshnet.cli.lab.hosts import Namespace, Underlay
 from meshnet.linux.routing.neighbours import read_neighbour_table
-from netns.tools import Node, in_namespace, wait_until
+from netns.fixtures.tools import Node, in_namespace, wait_until
 from support.matrix import deep_only
 
 pytestmark = deep_only

@@ -3,8 +3,8 @@
 import re
 
 from meshnet.wire.fast_path import ESP_CIPHER_NAME
-from netns.attaching import Site
-from netns.office import (
+from netns.fixtures.attaching import Site
+from netns.fixtures.office import (
     ACCEPT,
     Lan,
     add_routes,
@@ -13,7 +13,7 @@ from netns.office import (
     start_host,
     wait_for_gateway,
 )
-from netns.tools import wait_until
+from netns.fixtures.tools import wait_until
 from support.matrix import deep_only
 
 BULK_BYTES = 10_000_000

@@ -5,8 +5,8 @@ The `netns` tier runs the whole table, and test_vm_defaults.py two further rows.
 
 import pytest
 
-from netns.attaching import Site
-from netns.survival import SurvivalContract
+from netns.fixtures.attaching import Site
+from netns.fixtures.survival import SurvivalContract
 from support.former_release import LAST_RELEASE
 from support.matrix import deep_only
 from vm.former_release import select_release

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from netns.takeover import TakeoverContract
+from netns.fixtures.takeover import TakeoverContract
 from support.matrix import deep_only
 from vm.checks import assert_no_kernel_warning
 

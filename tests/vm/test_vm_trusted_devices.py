@@ -1,8 +1,8 @@
 """Open vSwitch's datapath keeps plaintext on the trusted device, and uses ESP on others."""
 
-from netns.attaching import Site
-from netns.cabled_pair import TIMEOUT_S, CabledPair, check_killed_nodes
-from netns.tools import wait_until
+from netns.fixtures.attaching import Site
+from netns.fixtures.cabled_pair import TIMEOUT_S, CabledPair, check_killed_nodes
+from netns.fixtures.tools import wait_until
 from support.matrix import deep_only
 
 pytestmark = deep_only

@@ -12,13 +12,13 @@ from types import SimpleNamespace
 import pytest
 
 from meshnet.cli.lab.hosts import UNDERLAY_IPV4, Underlay
-from netns.attaching import Site
-from netns.balancing import create_service, list_addresses, start_hosts
-from netns.cached import SERVER_PORT, Connection
-from netns.fast_path import VXLAN_PORT, split_ip_frame
-from netns.policies import attach_labelled, post_policy, wait_for_data_path, wait_in_force
-from netns.test_netns_flow_cache import POLICY
-from netns.tools import Capture, assert_succeeds, get_mtu, wait_until_running
+from netns.data_path.test_flow_cache import POLICY
+from netns.fixtures.attaching import Site
+from netns.fixtures.balancing import create_service, list_addresses, start_hosts
+from netns.fixtures.cached import SERVER_PORT, Connection
+from netns.fixtures.fast_path import VXLAN_PORT, split_ip_frame
+from netns.fixtures.policies import attach_labelled, post_policy, wait_for_data_path, wait_in_force
+from netns.fixtures.tools import Capture, assert_succeeds, get_mtu, wait_until_running
 from support.flow_cache import read_counter
 from support.inner_frames import reference_sum
 from support.matrix import deep_only

@@ -10,11 +10,11 @@ import signal
 import pytest
 
 from meshnet.cli.lab.hosts import UNDERLAY_IPV4
-from netns.attaching import AUTO, CURRENT_RELEASE, Site
-from netns.balancing import start_backend
-from netns.deployment import PORT, Conversations, take_over
-from netns.takeover import TIMEOUT_S, NumberedStream
-from netns.tools import Capture, devices, wait_until
+from netns.fixtures.attaching import AUTO, CURRENT_RELEASE, Site
+from netns.fixtures.balancing import start_backend
+from netns.fixtures.deployment import PORT, Conversations, take_over
+from netns.fixtures.takeover import TIMEOUT_S, NumberedStream
+from netns.fixtures.tools import Capture, devices, wait_until
 from support.former_release import LAST_RELEASE
 from support.matrix import deep_only
 from vm.checks import assert_no_kernel_warning

@@ -3,9 +3,9 @@
 import pytest
 
 from meshnet.errors import ApiError
-from netns.attaching import AUTO, Site
-from netns.plugins import cni, cni_add, netavark
-from netns.tools import devices, wait_until
+from netns.fixtures.attaching import AUTO, Site
+from netns.fixtures.plugins import cni, cni_add, netavark
+from netns.fixtures.tools import devices, wait_until
 
 pytestmark = pytest.mark.usefixtures("podman_socket")
 

@@ -6,9 +6,9 @@ import pytest
 
 from meshnet.cli.lab.hosts import Underlay
 from meshnet.errors import ApiError, ConfigError
-from netns import tools
-from netns.attaching import AUTO, Site
-from netns.tools import (
+from netns.fixtures import tools
+from netns.fixtures.attaching import AUTO, Site
+from netns.fixtures.tools import (
     devices,
     get_error_line,
     get_mtu,

@@ -5,10 +5,10 @@ import sys
 
 import pytest
 
-from netns.attaching import Site
-from netns.bare_host import COMMAND
-from netns.engines import IMAGE, RuntimeHost, find_skip_reason
-from netns.tools import wait_until
+from netns.fixtures.attaching import Site
+from netns.fixtures.bare_host import COMMAND
+from netns.fixtures.engines import IMAGE, RuntimeHost, find_skip_reason
+from netns.fixtures.tools import wait_until
 from support.former_release import environment_of, unpack
 from support.matrix import deep_only
 

@@ -6,9 +6,9 @@ import shutil
 import pytest
 
 from meshnet.cli.lab.hosts import Underlay
-from netns.docker import Docker
-from netns.engines import PODMAN
-from netns.tools import MESHNET, get_error_line, wait_until
+from netns.fixtures.docker import Docker
+from netns.fixtures.engines import PODMAN
+from netns.fixtures.tools import MESHNET, get_error_line, wait_until
 from support.matrix import deep_only
 
 # The image contains the host's `sleep` and `getent`, with their libraries.

@@ -10,9 +10,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from netns.attaching import Site
-from netns.bare_host import COMMAND
-from netns.compose import (
+from netns.fixtures.attaching import Site
+from netns.fixtures.bare_host import COMMAND
+from netns.fixtures.compose import (
     ADDRESSES,
     REPLICAS,
     Visitor,
@@ -27,8 +27,8 @@ from netns.compose import (
     wait_for_replicas,
     wait_until_serving,
 )
-from netns.compose_faults import FAULTS, SteadyVisitor, diagnose, list_failures, open_view
-from netns.tools import tcp_connection, wait_until
+from netns.fixtures.compose_faults import FAULTS, SteadyVisitor, diagnose, list_failures, open_view
+from netns.fixtures.tools import tcp_connection, wait_until
 from support.former_release import LAST_RELEASE
 from support.graph_geometry import find_graph_defects
 from support.limits import report_measurement

@@ -15,7 +15,7 @@ from meshnet.cli.lab.hosts import Underlay, terminate
 from meshnet.client import Client
 from meshnet.errors import ApiError
 from meshnet.features.docker.network_driver import get_port_name
-from netns.tools import devices, wait_until
+from netns.fixtures.tools import devices, wait_until
 
 # Runs a node that polls Docker's API more often.
 NODE = """from meshnet.features.docker import leases, metadata

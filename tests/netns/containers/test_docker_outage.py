@@ -11,10 +11,10 @@ from contextlib import closing
 import pytest
 
 from meshnet.cli.lab.hosts import terminate
-from netns.attaching import Site
-from netns.bare_host import COMMAND
-from netns.engines import IMAGE, RuntimeHost, find_skip_reason
-from netns.tools import assert_no_traceback, wait_until
+from netns.fixtures.attaching import Site
+from netns.fixtures.bare_host import COMMAND
+from netns.fixtures.engines import IMAGE, RuntimeHost, find_skip_reason
+from netns.fixtures.tools import assert_no_traceback, wait_until
 from support.former_release import unpack
 from support.matrix import deep_only
 

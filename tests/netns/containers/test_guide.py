@@ -2,7 +2,7 @@
 
 import re
 
-from netns.bare_host import COMMAND, parse_join_commands
+from netns.fixtures.bare_host import COMMAND, parse_join_commands
 from support.tree import ROOT
 
 

@@ -11,10 +11,10 @@ from meshnet.linux.firewall import nftables
 from meshnet.linux.firewall.incremental.writer import GenerationDetector, ModelWriter
 from meshnet.linux.firewall.nftables import TableId
 from meshnet.linux.firewall.tables import Table
-from netns.attaching import AUTO, Host
-from netns.policies import apply_policy
-from netns.probes import Probe, Prober
-from netns.routing import (
+from netns.fixtures.attaching import AUTO, Host
+from netns.fixtures.policies import apply_policy
+from netns.fixtures.probes import Probe, Prober
+from netns.fixtures.routing import (
     BRIDGE_FILTERING,
     FORWARDING,
     PUBLISHED,
@@ -27,7 +27,7 @@ from netns.routing import (
     unpublish,
     wait_for_rules,
 )
-from netns.tools import (
+from netns.fixtures.tools import (
     in_namespace,
     set_sysctls,
     tcp_connection,

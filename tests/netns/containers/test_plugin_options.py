@@ -5,10 +5,10 @@ import json
 import pytest
 
 from meshnet.cli.lab.hosts import Underlay
-from netns.attaching import AUTO, Site
-from netns.plugins import get_netns_path, run_plugin
-from netns.routing import PUBLISHED, call
-from netns.tools import devices, get_mtu
+from netns.fixtures.attaching import AUTO, Site
+from netns.fixtures.plugins import get_netns_path, run_plugin
+from netns.fixtures.routing import PUBLISHED, call
+from netns.fixtures.tools import devices, get_mtu
 
 ALIASES = [f"alias-number-{n}" for n in range(64)]
 TOO_LONG = "x" * 64

@@ -11,9 +11,16 @@ from types import SimpleNamespace
 import pytest
 
 from meshnet.cli.lab.hosts import Underlay
-from netns.attaching import AUTO, Site
-from netns.plugins import cni, cni_add, get_error_code, get_netns_path, netavark
-from netns.tools import devices, in_namespace, mac_address, tcp_connection, tcp_listener, wait_until
+from netns.fixtures.attaching import AUTO, Site
+from netns.fixtures.plugins import cni, cni_add, get_error_code, get_netns_path, netavark
+from netns.fixtures.tools import (
+    devices,
+    in_namespace,
+    mac_address,
+    tcp_connection,
+    tcp_listener,
+    wait_until,
+)
 
 pytestmark = pytest.mark.usefixtures("podman_socket")
 

@@ -8,11 +8,11 @@ from ipaddress import ip_address
 
 import pytest
 
-from netns.attaching import Site
-from netns.bare_host import COMMAND
-from netns.engines import IMAGE, RuntimeHost, find_skip_reason
-from netns.plugins import cni, cni_add, get_error_code, netavark
-from netns.tools import assert_succeeds, get_error_line, in_namespace, wait_until
+from netns.fixtures.attaching import Site
+from netns.fixtures.bare_host import COMMAND
+from netns.fixtures.engines import IMAGE, RuntimeHost, find_skip_reason
+from netns.fixtures.plugins import cni, cni_add, get_error_code, netavark
+from netns.fixtures.tools import assert_succeeds, get_error_line, in_namespace, wait_until
 from support.matrix import deep_only
 
 GROUPS = ("239.1.2.3", "ff05::1234")

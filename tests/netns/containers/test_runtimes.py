@@ -11,10 +11,10 @@ from types import SimpleNamespace
 import pytest
 
 from meshnet.cli.lab.hosts import Underlay
-from netns.attaching import Site
-from netns.bare_host import COMMAND
-from netns.engines import CNI_PLUGINS, CTR, IMAGE, RuntimeHost, find_skip_reason
-from netns.tools import get_error_line, wait_until, wait_until_equal
+from netns.fixtures.attaching import Site
+from netns.fixtures.bare_host import COMMAND
+from netns.fixtures.engines import CNI_PLUGINS, CTR, IMAGE, RuntimeHost, find_skip_reason
+from netns.fixtures.tools import get_error_line, wait_until, wait_until_equal
 from support.former_release import LAST_RELEASE, unpack
 from support.troubles import list_own_troubles
 

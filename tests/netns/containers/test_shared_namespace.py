@@ -8,8 +8,8 @@ import pytest
 
 from meshnet.client import Client
 from meshnet.features.attach.operations import attach, detach
-from netns.attaching import AUTO
-from netns.tools import devices, wait_until
+from netns.fixtures.attaching import AUTO
+from netns.fixtures.tools import devices, wait_until
 
 
 class Process(contextlib.AbstractContextManager):

@@ -6,7 +6,7 @@ import pytest
 
 from meshnet.linux.flow_cache.cache import FlowCache
 from meshnet.linux.flow_cache.programs import Program
-from netns.tools import in_namespace
+from netns.fixtures.tools import in_namespace
 from support.flow_cache import find_unavailability
 
 

@@ -25,8 +25,8 @@ from meshnet.linux import addresses as linux_addresses
 from meshnet.linux.bridge import Bridge
 from meshnet.linux.links import find_link
 from meshnet.wire.packets import internet_checksum
-from netns.containers import BRIDGE, OVERLAY_MTU, Container, container
-from netns.tools import (
+from netns.fixtures.containers import BRIDGE, OVERLAY_MTU, Container, container
+from netns.fixtures.tools import (
     MESHNET,
     NODE,
     Capture,

@@ -13,7 +13,7 @@ import pytest
 
 from meshnet.cli.lab.mesh import LabHost, LabMesh
 from meshnet.wire.key_lifetime import KeyLifetime
-from netns.tools import (
+from netns.fixtures.tools import (
     assert_succeeds,
     get_report,
     memory_bytes,

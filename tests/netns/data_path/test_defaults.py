@@ -2,7 +2,7 @@
 
 import socket
 
-from netns.defaults import DefaultsContract
+from netns.fixtures.defaults import DefaultsContract
 from support.flow_cache import CACHE_OFF
 from support.matrix import deep_only
 

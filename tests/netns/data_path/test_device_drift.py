@@ -8,8 +8,8 @@ import pytest
 
 from meshnet.cli.lab.hosts import Namespace, Underlay, terminate
 from meshnet.node.install.file_plan import build_networkd_config
-from netns.containers import BRIDGE, container
-from netns.tools import Node, assert_succeeds, parse_json_output, pings, wait_until
+from netns.fixtures.containers import BRIDGE, container
+from netns.fixtures.tools import Node, assert_succeeds, parse_json_output, pings, wait_until
 
 ADDRESSES = ("--address", "10.32.0.1/24", "--address", "fd32::1/64")
 # networkd waits for udev unless /sys is read-only, as in a container.

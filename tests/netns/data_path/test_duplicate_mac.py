@@ -1,8 +1,8 @@
 """A MAC address on the bridges of two hosts is reported, although meshnet attached neither port."""
 
 from meshnet.cli.lab.mesh import LabMesh
-from netns.containers import container
-from netns.tools import get_report, wait_until
+from netns.fixtures.containers import container
+from netns.fixtures.tools import get_report, wait_until
 from support.matrix import deep_only
 from support.troubles import list_own_troubles
 

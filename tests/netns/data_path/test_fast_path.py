@@ -25,10 +25,10 @@ from meshnet.ovs.switch import SwitchTunnels
 from meshnet.ports import Flow, FlowDiff
 from meshnet.testing import check_fast_path
 from meshnet.wire.fast_path import compute_heartbeat_mac
-from netns.attaching import AUTO
-from netns.containers import BRIDGE, container
-from netns.deployment import take_over
-from netns.fast_path import (
+from netns.fixtures.attaching import AUTO
+from netns.fixtures.containers import BRIDGE, container
+from netns.fixtures.deployment import take_over
+from netns.fixtures.fast_path import (
     MAX_FAILOVER_S,
     SLOW_CONTRACT_TESTS,
     VNI,
@@ -40,8 +40,8 @@ from netns.fast_path import (
     is_plaintext_delivered,
     start_private_switch,
 )
-from netns.policies import DATA_PATHS, wait_for_data_path
-from netns.tools import (
+from netns.fixtures.policies import DATA_PATHS, wait_for_data_path
+from netns.fixtures.tools import (
     PingStream,
     devices,
     get_report,

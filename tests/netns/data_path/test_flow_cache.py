@@ -20,11 +20,11 @@ from meshnet.linux.flow_cache.cache import FlowCache
 from meshnet.linux.flow_cache.layout import MAX_ENTRIES
 from meshnet.linux.flow_cache.ports import Ports
 from meshnet.linux.shaping import limit_rate
-from netns.attaching import AUTO, Site
-from netns.balancing import create_service, list_addresses, start_hosts
-from netns.cached import SERVER_PORT, Connection
-from netns.policies import attach_labelled, post_policy, wait_for_data_path, wait_in_force
-from netns.tools import (
+from netns.fixtures.attaching import AUTO, Site
+from netns.fixtures.balancing import create_service, list_addresses, start_hosts
+from netns.fixtures.cached import SERVER_PORT, Connection
+from netns.fixtures.policies import attach_labelled, post_policy, wait_for_data_path, wait_in_force
+from netns.fixtures.tools import (
     Capture,
     assert_succeeds,
     in_namespace,

@@ -15,8 +15,8 @@ import pytest
 from meshnet.cli.lab.hosts import Namespace
 from meshnet.cli.lab.mesh import LabHost, LabMesh
 from meshnet.core.switch.storm import FLOOD_COPIES_PER_S
-from netns.containers import BRIDGE, container
-from netns.tools import (
+from netns.fixtures.containers import BRIDGE, container
+from netns.fixtures.tools import (
     PingStream,
     assert_no_traceback,
     get_drops,

@@ -12,10 +12,10 @@ import pytest
 from meshnet.cli.lab.hosts import terminate
 from meshnet.cli.lab.mesh import LabMesh
 from meshnet.core.multicast.packets import QUERIER_MAC, Kind, build_queries, parse_control
-from netns.attaching import AUTO
-from netns.containers import BRIDGE, container
-from netns.forged_frames import INTERFACE
-from netns.multicast import (
+from netns.fixtures.attaching import AUTO
+from netns.fixtures.containers import BRIDGE, container
+from netns.fixtures.forged_frames import INTERFACE
+from netns.fixtures.multicast import (
     TIMEOUT_S,
     check_stream,
     open_sender,
@@ -24,8 +24,8 @@ from netns.multicast import (
     wait_for_delivery,
     wait_for_peers,
 )
-from netns.policies import attach_labelled, post_policy
-from netns.tools import (
+from netns.fixtures.policies import attach_labelled, post_policy
+from netns.fixtures.tools import (
     Capture,
     get_drops,
     mac_address,

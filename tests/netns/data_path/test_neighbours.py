@@ -10,8 +10,8 @@ import pytest
 
 from meshnet.cli.lab.hosts import Namespace, terminate
 from meshnet.linux.routing.neighbours import read_neighbour_table
-from netns.containers import BRIDGE, container
-from netns.tools import in_namespace, wait_until
+from netns.fixtures.containers import BRIDGE, container
+from netns.fixtures.tools import in_namespace, wait_until
 
 UNASSIGNED_IPS = {4: "10.32.0.77", 6: "fd32::77"}
 REMOTE_IPS = {4: "10.32.0.2", 6: "fd32::2"}

@@ -9,10 +9,10 @@ from meshnet.cli.lab.partitions import port_name
 from meshnet.client import Client
 from meshnet.errors import ApiError
 from meshnet.node.host.overlay_mtu import read_mtu_record
-from netns.attaching import Site
-from netns.bare_host import COMMAND, parse_join_commands
-from netns.systemd import SystemdHost, find_skip_reason
-from netns.tools import get_mtu, pings, wait_until
+from netns.fixtures.attaching import Site
+from netns.fixtures.bare_host import COMMAND, parse_join_commands
+from netns.fixtures.systemd import SystemdHost, find_skip_reason
+from netns.fixtures.tools import get_mtu, pings, wait_until
 from support.former_release import LAST_RELEASE
 from support.matrix import deep_only
 

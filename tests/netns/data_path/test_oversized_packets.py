@@ -20,10 +20,10 @@ from meshnet.linux.fastpath.tunnels import Tunnels
 from meshnet.linux.fastpath.vxlan import VxlanTunnels
 from meshnet.wire.offload.segmentation import read_nested_layout
 from meshnet.wire.offload.virtio import build_virtio_header
-from netns.containers import BRIDGE, OVERLAY_MTU, Container, container
-from netns.fast_path import VNI, VXLAN_PORT, KernelHost
-from netns.multicast import open_sender, subscribe, wait_for_delivery
-from netns.tools import (
+from netns.fixtures.containers import BRIDGE, OVERLAY_MTU, Container, container
+from netns.fixtures.fast_path import VNI, VXLAN_PORT, KernelHost
+from netns.fixtures.multicast import open_sender, subscribe, wait_for_delivery
+from netns.fixtures.tools import (
     PASSWORD,
     Capture,
     Node,

@@ -15,7 +15,7 @@ import pytest
 
 from meshnet.cli.lab.hosts import Namespace, Underlay
 from meshnet.cli.lab.mesh import LabHost, LabMesh
-from netns.tools import (
+from netns.fixtures.tools import (
     PASSWORD,
     Capture,
     Node,

@@ -15,8 +15,8 @@ import pytest
 from meshnet.cli.lab.mesh import LabHost, LabMesh
 from meshnet.report import WorkerReport
 from meshnet.wire.datagram import HEADER, DatagramType
-from netns.test_netns_bulk import MAX_STALL_S, receive, send
-from netns.tools import (
+from netns.data_path.test_bulk import MAX_STALL_S, receive, send
+from netns.fixtures.tools import (
     Capture,
     Datagram,
     assert_no_traceback,

@@ -14,9 +14,9 @@ import pytest
 
 from meshnet.wire.identity import Identity, psk_of_password
 from meshnet.wire.tokens import derive_roster_psk, parse_token
-from netns.attaching import AUTO, Site
-from netns.bare_host import COMMAND
-from netns.tools import wait_until
+from netns.fixtures.attaching import AUTO, Site
+from netns.fixtures.bare_host import COMMAND
+from netns.fixtures.tools import wait_until
 from support.matrix import deep_only
 
 PASSWORDS = [f"password-{os.urandom(8).hex()}" for _ in range(3)]

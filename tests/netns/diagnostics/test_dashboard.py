@@ -8,8 +8,8 @@ from string import Template
 import pytest
 
 from meshnet.cli.lab.hosts import Underlay, terminate
-from netns.firewalls import resolves
-from netns.tools import wait_until
+from netns.fixtures.firewalls import resolves
+from netns.fixtures.tools import wait_until
 from support.matrix import deep_only
 from support.tree import ROOT
 

@@ -5,11 +5,11 @@ import shutil
 import pytest
 
 from meshnet.troubles import LONGEST_STAY_AWAY_S
-from netns.attaching import Site
-from netns.deployment import Deployment
-from netns.diagnosis import Case, Clients, DiagnosisContract, compare, configure, diagnose
-from netns.routing import get_ruleset, receive_all
-from netns.tools import udp_socket, wait_until
+from netns.fixtures.attaching import Site
+from netns.fixtures.deployment import Deployment
+from netns.fixtures.diagnosis import Case, Clients, DiagnosisContract, compare, configure, diagnose
+from netns.fixtures.routing import get_ruleset, receive_all
+from netns.fixtures.tools import udp_socket, wait_until
 from support.matrix import deep_only
 
 

@@ -11,12 +11,12 @@ import time
 import pytest
 
 from meshnet.cli.lab.hosts import terminate
-from netns.attaching import Site
-from netns.bare_host import COMMAND
-from netns.compose import find_skip_reason as find_compose_skip_reason
-from netns.docker_cluster import map_concurrently
-from netns.engines import IMAGE, RuntimeHost, find_skip_reason
-from netns.naming import find_skip_reason as find_dns_skip_reason
+from netns.fixtures.attaching import Site
+from netns.fixtures.bare_host import COMMAND
+from netns.fixtures.compose import find_skip_reason as find_compose_skip_reason
+from netns.fixtures.docker_cluster import map_concurrently
+from netns.fixtures.engines import IMAGE, RuntimeHost, find_skip_reason
+from netns.fixtures.naming import find_skip_reason as find_dns_skip_reason
 from support.engines import find_unpacked
 from support.matrix import IS_DEEP, sample
 from support.tree import ROOT

@@ -5,12 +5,12 @@ from ipaddress import ip_address, ip_network
 
 import pytest
 
-from netns.attaching import Site
-from netns.bare_host import COMMAND
-from netns.engines import IMAGE, RuntimeHost, find_skip_reason
-from netns.naming import build_with_musl
-from netns.naming import find_skip_reason as find_dns_skip_reason
-from netns.tools import wait_until
+from netns.fixtures.attaching import Site
+from netns.fixtures.bare_host import COMMAND
+from netns.fixtures.engines import IMAGE, RuntimeHost, find_skip_reason
+from netns.fixtures.naming import build_with_musl
+from netns.fixtures.naming import find_skip_reason as find_dns_skip_reason
+from netns.fixtures.tools import wait_until
 from support.former_release import LAST_RELEASE
 from support.matrix import deep_only
 from support.view_failures import read_failed_lookups

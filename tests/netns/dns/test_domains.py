@@ -3,12 +3,26 @@
 import pytest
 
 from meshnet.cli.lab.hosts import Underlay, terminate
-from netns import programs
-from netns.bare_host import COMMAND
-from netns.naming import find_skip_reason, has_resolved, parse_dig, start_resolved, start_upstream
-from netns.office import ACCEPT, PREFIXES, SERVER, TIMEOUT_S, Lan, add_routes, start_gateway
-from netns.programs import SECRET
-from netns.tools import assert_succeeds, set_sysctls, wait_until, wait_until_equal
+from netns.fixtures import programs
+from netns.fixtures.bare_host import COMMAND
+from netns.fixtures.naming import (
+    find_skip_reason,
+    has_resolved,
+    parse_dig,
+    start_resolved,
+    start_upstream,
+)
+from netns.fixtures.office import (
+    ACCEPT,
+    PREFIXES,
+    SERVER,
+    TIMEOUT_S,
+    Lan,
+    add_routes,
+    start_gateway,
+)
+from netns.fixtures.programs import SECRET
+from netns.fixtures.tools import assert_succeeds, set_sysctls, wait_until, wait_until_equal
 from support.matrix import deep_only
 
 pytestmark = pytest.mark.skipif(bool(find_skip_reason()), reason=find_skip_reason())

@@ -5,8 +5,8 @@ from ipaddress import ip_interface
 import pytest
 
 from meshnet.cli.lab.hosts import terminate
-from netns.bare_host import COMMAND
-from netns.naming import (
+from netns.fixtures.bare_host import COMMAND
+from netns.fixtures.naming import (
     UPSTREAM,
     find_skip_reason,
     has_resolved,
@@ -14,7 +14,7 @@ from netns.naming import (
     start_resolved,
     start_upstream,
 )
-from netns.tools import wait_until
+from netns.fixtures.tools import wait_until
 from support.matrix import deep_only
 
 pytestmark = pytest.mark.skipif(bool(find_skip_reason()), reason=find_skip_reason())

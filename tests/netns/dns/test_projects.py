@@ -2,11 +2,11 @@
 
 import pytest
 
-from netns.bare_host import COMMAND
-from netns.engines import IMAGE, RuntimeHost, find_skip_reason
-from netns.naming import build_with_musl
-from netns.naming import find_skip_reason as find_dns_skip_reason
-from netns.tools import wait_until
+from netns.fixtures.bare_host import COMMAND
+from netns.fixtures.engines import IMAGE, RuntimeHost, find_skip_reason
+from netns.fixtures.naming import build_with_musl
+from netns.fixtures.naming import find_skip_reason as find_dns_skip_reason
+from netns.fixtures.tools import wait_until
 from support.matrix import deep_only
 
 _SKIP_REASON = find_skip_reason() or find_dns_skip_reason()

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 import pytest
 
 from meshnet.cli.lab.hosts import Underlay
-from netns.attaching import AUTO, Site
-from netns.naming import (
+from netns.fixtures.attaching import AUTO, Site
+from netns.fixtures.naming import (
     RESOLV_CONF,
     UPSTREAM,
     Container,
@@ -16,7 +16,7 @@ from netns.naming import (
     parse_dig,
     start_upstream,
 )
-from netns.tools import list_listening_sockets, wait_until
+from netns.fixtures.tools import list_listening_sockets, wait_until
 from support.view_failures import read_failed_lookups
 
 pytestmark = pytest.mark.skipif(bool(find_skip_reason()), reason=find_skip_reason())

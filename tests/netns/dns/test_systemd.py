@@ -3,9 +3,9 @@
 import dns.message
 import pytest
 
-from netns.bare_host import COMMAND
-from netns.systemd import SystemdHost, find_skip_reason
-from netns.tools import udp_socket, wait_until
+from netns.fixtures.bare_host import COMMAND
+from netns.fixtures.systemd import SystemdHost, find_skip_reason
+from netns.fixtures.tools import udp_socket, wait_until
 from support.matrix import deep_only
 
 pytestmark = pytest.mark.skipif(

@@ -15,8 +15,8 @@ from meshnet.linux.firewall.isolation_rules import Policy
 from meshnet.linux.firewall.nftables import NotificationSocket
 from meshnet.linux.firewall.tables import Ruleset
 from meshnet.linux.links import find_link, set_group_fwd_mask
-from netns.firewalls import set_br_netfilter
-from netns.tools import assert_succeeds, in_namespace
+from netns.fixtures.firewalls import set_br_netfilter
+from netns.fixtures.tools import assert_succeeds, in_namespace
 
 BRIDGE = "br0"
 FILTERING, SERVICES = Ruleset(filters_bridge=True), Ruleset(needs_br_netfilter=True)

@@ -8,10 +8,10 @@ import pytest
 
 from meshnet.cli.lab.hosts import Underlay
 from meshnet.linux.firewall.survey import survey_firewall
-from netns.attaching import AUTO, Site
-from netns.containers import container
-from netns.docker import Docker
-from netns.firewalls import (
+from netns.fixtures.attaching import AUTO, Site
+from netns.fixtures.containers import container
+from netns.fixtures.docker import Docker
+from netns.fixtures.firewalls import (
     EchoServer,
     FirewallHost,
     attach_with_published_port,
@@ -21,7 +21,14 @@ from netns.firewalls import (
     resolves,
     set_br_netfilter,
 )
-from netns.tools import Capture, assert_succeeds, in_namespace, pings, set_sysctls, wait_until
+from netns.fixtures.tools import (
+    Capture,
+    assert_succeeds,
+    in_namespace,
+    pings,
+    set_sysctls,
+    wait_until,
+)
 from support.matrix import deep_only
 
 HOST, GATEWAY, PORT = Underlay.ipv4(1), Underlay.ipv4(3), 9000

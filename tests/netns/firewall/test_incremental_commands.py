@@ -10,7 +10,7 @@ from meshnet.linux.firewall import nftables
 from meshnet.linux.firewall.incremental.commands import UnsupportedCommandError, pack_commands
 from meshnet.linux.firewall.incremental.model import SetType, TableModel
 from meshnet.linux.firewall.nftables import TableId
-from netns.tools import in_namespace
+from netns.fixtures.tools import in_namespace
 
 TABLE = TableId("inet", "t")
 NETWORKS = {

@@ -26,7 +26,7 @@ from meshnet.linux.firewall.tables import (
     build_table_id,
     pack_ifname,
 )
-from netns.tools import in_namespace
+from netns.fixtures.tools import in_namespace
 
 TABLE, OTHER = TableId("inet", "meshnet_policy_a"), TableId("bridge", "meshnet_policy_a")
 COPY = build_copy_id(TABLE)

@@ -15,9 +15,9 @@ from functools import partial
 import pytest
 
 from meshnet.cli.lab.hosts import Underlay
-from netns.attaching import AUTO, Site
-from netns.docker import Docker
-from netns.firewalls import (
+from netns.fixtures.attaching import AUTO, Site
+from netns.fixtures.docker import Docker
+from netns.fixtures.firewalls import (
     RELOAD_COMMANDS,
     EchoServer,
     FirewallHost,
@@ -29,8 +29,8 @@ from netns.firewalls import (
     resolves,
     set_br_netfilter,
 )
-from netns.policies import apply_policy, attach_labelled
-from netns.tools import assert_succeeds, set_sysctls, wait_until
+from netns.fixtures.policies import apply_policy, attach_labelled
+from netns.fixtures.tools import assert_succeeds, set_sysctls, wait_until
 from support.pages import page, section
 
 FIREWALLS = ("ufw", "nftables", "docker", "none", "ufw+docker", "firewalld", "firewalld+docker")

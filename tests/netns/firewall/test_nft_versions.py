@@ -13,10 +13,10 @@ from meshnet.features.view.packets.rates import Plan
 from meshnet.linux.firewall.incremental.model import TableModel
 from meshnet.linux.firewall.nftables import TableId
 from meshnet.linux.firewall.tables import Table
-from netns.deployment import Deployment
-from netns.policies import DATA_PATHS
-from netns.services import query_tcp
-from netns.tools import assert_succeeds
+from netns.fixtures.deployment import Deployment
+from netns.fixtures.policies import DATA_PATHS
+from netns.fixtures.services import query_tcp
+from netns.fixtures.tools import assert_succeeds
 from support.matrix import IS_DEEP, deep_only
 from vm.machine import PARTS
 

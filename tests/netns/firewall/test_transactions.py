@@ -7,7 +7,7 @@ import pytest
 
 from meshnet.cli.lab.hosts import Namespace
 from meshnet.linux.firewall import nftables
-from netns.tools import in_namespace
+from netns.fixtures.tools import in_namespace
 
 UNPRIVILEGED_TRANSACTION = """
 import os

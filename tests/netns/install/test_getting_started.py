@@ -1,7 +1,7 @@
 """Tests `meshnet install` and `uninstall` on two bare hosts, following the getting-started guide.
 
 Each host has its own network, configuration, state and programs. The hosts have no systemd, so the
-installer starts the node directly. test_netns_service.py covers hosts with systemd.
+installer starts the node directly. install/test_systemd.py covers hosts with systemd.
 """
 
 import json
@@ -10,8 +10,8 @@ import sys
 
 import pytest
 
-from netns.bare_host import COMMAND, BareHost, parse_host_address, parse_join_commands
-from netns.tools import wait_until
+from netns.fixtures.bare_host import COMMAND, BareHost, parse_host_address, parse_join_commands
+from netns.fixtures.tools import wait_until
 from support.former_release import LAST_RELEASE
 from support.matrix import deep_only
 from support.tree import ROOT

@@ -2,7 +2,7 @@
 
 import json
 
-from netns.bare_host import COMMAND, parse_join_commands
+from netns.fixtures.bare_host import COMMAND, parse_join_commands
 from support.matrix import deep_only
 
 DROP_DNS = "table ip other { chain in { type filter hook input priority 0; udp dport 53 drop; }; }"

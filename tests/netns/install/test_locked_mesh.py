@@ -6,10 +6,10 @@ import re
 import pytest
 
 from meshnet.wire.tokens import Token, format_token
-from netns.attaching import Site
-from netns.bare_host import COMMAND, BareHost, parse_host_address, parse_join_commands
-from netns.systemd import SystemdHost, find_skip_reason
-from netns.tools import wait_until
+from netns.fixtures.attaching import Site
+from netns.fixtures.bare_host import COMMAND, BareHost, parse_host_address, parse_join_commands
+from netns.fixtures.systemd import SystemdHost, find_skip_reason
+from netns.fixtures.tools import wait_until
 from support.matrix import deep_only
 
 RECOVERY_KEY = r"meshnet-recovery-[a-z2-7]+"

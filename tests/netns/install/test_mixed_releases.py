@@ -6,7 +6,7 @@ import pytest
 
 from meshnet.cli.lab.mesh import LabMesh
 from meshnet.core.discovery.join_burst import MIN_BURST_PEERS
-from netns.tools import assert_no_traceback, pings, wait_until
+from netns.fixtures.tools import assert_no_traceback, pings, wait_until
 from support.former_release import LAST_RELEASE, environment_of_release
 from support.matrix import deep_only
 

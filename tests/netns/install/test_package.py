@@ -12,13 +12,13 @@ import trustme
 
 from meshnet.cli.lab.hosts import Underlay
 from meshnet.version import __version__
-from netns import office
-from netns.attaching import Site
-from netns.bare_host import parse_host_address, parse_join_commands
-from netns.debian import APT, DebianHost, require_root
-from netns.programs import SECRET
-from netns.standing import CONTINUES, Route, Standing
-from netns.tools import PingStream, wait_for_stable_addresses, wait_until
+from netns.fixtures import office
+from netns.fixtures.attaching import Site
+from netns.fixtures.bare_host import parse_host_address, parse_join_commands
+from netns.fixtures.debian import APT, DebianHost, require_root
+from netns.fixtures.programs import SECRET
+from netns.fixtures.standing import CONTINUES, Route, Standing
+from netns.fixtures.tools import PingStream, wait_for_stable_addresses, wait_until
 from support.checkout import LATER_VERSION, Checkout
 from support.former_release import LAST_RELEASE, unpack_project
 from support.interpreter import CHECK_HOST_FILES, install_user_python

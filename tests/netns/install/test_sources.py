@@ -13,10 +13,10 @@ from pathlib import Path
 
 import pytest
 
-from netns.bare_host import COMMAND, parse_join_commands
-from netns.standing import CONTINUES, Route, Standing
-from netns.systemd import SystemdHost, find_skip_reason
-from netns.tools import assert_succeeds, run_command
+from netns.fixtures.bare_host import COMMAND, parse_join_commands
+from netns.fixtures.standing import CONTINUES, Route, Standing
+from netns.fixtures.systemd import SystemdHost, find_skip_reason
+from netns.fixtures.tools import assert_succeeds, run_command
 from support.checkout import Checkout
 from support.former_release import LAST_RELEASE, unpack_project
 from support.prerequisites import require

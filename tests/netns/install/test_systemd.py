@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 
 from meshnet.cli.lab.hosts import Underlay
-from netns.attaching import Site
-from netns.bare_host import COMMAND, parse_host_address, parse_join_commands
-from netns.naming import has_resolved, start_resolved
-from netns.systemd import SystemdHost, find_skip_reason
-from netns.tools import wait_until
+from netns.fixtures.attaching import Site
+from netns.fixtures.bare_host import COMMAND, parse_host_address, parse_join_commands
+from netns.fixtures.naming import has_resolved, start_resolved
+from netns.fixtures.systemd import SystemdHost, find_skip_reason
+from netns.fixtures.tools import wait_until
 from support.flow_cache import find_unavailability
 
 OPTIONS = "--docker --bridge meshbr0 --workers 2 --fastpath vxlan --trusted-subnets 192.0.2.0/24"

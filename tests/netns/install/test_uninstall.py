@@ -10,11 +10,11 @@ import sys
 
 import pytest
 
-from netns import engines, systemd
-from netns.bare_host import COMMAND
-from netns.engines import IMAGE, RuntimeHost
-from netns.systemd import SystemdHost
-from netns.tools import wait_until
+from netns.fixtures import engines, systemd
+from netns.fixtures.bare_host import COMMAND
+from netns.fixtures.engines import IMAGE, RuntimeHost
+from netns.fixtures.systemd import SystemdHost
+from netns.fixtures.tools import wait_until
 from support.former_release import LAST_RELEASE, unpack
 from support.matrix import deep_only
 

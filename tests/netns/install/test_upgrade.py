@@ -5,10 +5,10 @@ from types import SimpleNamespace
 import pytest
 
 from meshnet.cli.lab.hosts import Underlay
-from netns.attaching import AUTO, CURRENT_RELEASE
-from netns.naming import Container, find_skip_reason
-from netns.standing import CONTINUES, Route, Standing
-from netns.tools import Transfer, pings, wait_until, wait_until_equal
+from netns.fixtures.attaching import AUTO, CURRENT_RELEASE
+from netns.fixtures.naming import Container, find_skip_reason
+from netns.fixtures.standing import CONTINUES, Route, Standing
+from netns.fixtures.tools import Transfer, pings, wait_until, wait_until_equal
 from support.former_release import LAST_RELEASE
 from support.matrix import deep_only
 

@@ -4,11 +4,11 @@ import json
 import sys
 
 from meshnet.cli.lab.hosts import Underlay
-from netns.bare_host import COMMAND
-from netns.naming import parse_dig
-from netns.policies import apply_policy, attach_labelled, start_hosts
-from netns.probes import Prober, list_probes
-from netns.tools import (
+from netns.fixtures.bare_host import COMMAND
+from netns.fixtures.naming import parse_dig
+from netns.fixtures.policies import apply_policy, attach_labelled, start_hosts
+from netns.fixtures.probes import Prober, list_probes
+from netns.fixtures.tools import (
     assert_succeeds,
     get_error_line,
     pings,

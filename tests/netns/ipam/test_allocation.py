@@ -11,9 +11,9 @@ import pytest
 
 from meshnet.cli.lab.hosts import Underlay
 from meshnet.errors import ApiError
-from netns.attaching import AUTO
-from netns.containers import container
-from netns.tools import get_error_line, pings, wait_until
+from netns.fixtures.attaching import AUTO
+from netns.fixtures.containers import container
+from netns.fixtures.tools import get_error_line, pings, wait_until
 from support.matrix import deep_only
 
 SMALL_RANGE = ("--ipalloc-range", "10.32.0.0/27")

@@ -1,7 +1,7 @@
 """Commands that take a host's overlay address, or that depend on its prefix."""
 
-from netns.attaching import AUTO
-from netns.tools import get_error_line, tcp_listener, wait_until
+from netns.fixtures.attaching import AUTO
+from netns.fixtures.tools import get_error_line, tcp_listener, wait_until
 
 TIMEOUT_S = 30
 

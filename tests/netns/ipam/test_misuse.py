@@ -10,10 +10,10 @@ from meshnet.containers.veth import open_veth
 from meshnet.core.switch.announce import build_announcement
 from meshnet.core.switch.conflict_detector import DECISIVE_ROUNDS, PROBE_INTERVAL_S
 from meshnet.linux.netns import get_netns_path
-from netns import tools
-from netns.attaching import Site
-from netns.policies import post_policy
-from netns.tools import mac_address, raw_socket, wait_until
+from netns.fixtures import tools
+from netns.fixtures.attaching import Site
+from netns.fixtures.policies import post_policy
+from netns.fixtures.tools import mac_address, raw_socket, wait_until
 from support.matrix import deep_only
 
 PATHS = {"user space": (), "fast path": ("--fastpath", "vxlan", "--trusted-subnets", "0.0.0.0/0")}

@@ -9,12 +9,12 @@ import pytest
 
 from meshnet.features.cni.protocol import TRY_AGAIN_LATER, CniError
 from meshnet.features.kubernetes.policy.marker import write_marker
-from netns import tools
-from netns.firewalls import set_br_netfilter
-from netns.policies import find_enforcer, run_cni, start_api_server, start_kubernetes_host
-from netns.probes import TIMEOUT_S, Prober, list_probes
-from netns.standing import CONTINUES, IDLE, RESET, STALLS, UPLOAD, Route, Standing
-from netns.tools import wait_until
+from netns.fixtures import tools
+from netns.fixtures.firewalls import set_br_netfilter
+from netns.fixtures.policies import find_enforcer, run_cni, start_api_server, start_kubernetes_host
+from netns.fixtures.probes import TIMEOUT_S, Prober, list_probes
+from netns.fixtures.standing import CONTINUES, IDLE, RESET, STALLS, UPLOAD, Route, Standing
+from netns.fixtures.tools import wait_until
 from support.kubernetes_objects import make_namespace, make_network_policy, make_node, make_pod
 from support.matrix import deep_only
 from support.networkpolicy.cases import app, ingress

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from netns.attaching import Site
-from netns.bare_host import COMMAND
-from netns.systemd import SystemdHost, find_skip_reason
+from netns.fixtures.attaching import Site
+from netns.fixtures.bare_host import COMMAND
+from netns.fixtures.systemd import SystemdHost, find_skip_reason
 
 LAUNCHER = (
     f"timeout 60 {sys.executable} -m meshnet.node.pod --pod-dir=/run/pod --kubernetes-node=n1 "

@@ -6,9 +6,9 @@ from ipaddress import ip_address, ip_network
 import pytest
 
 from meshnet.cli.lab.hosts import Underlay
-from netns.pods import PodPlugin, start_node
-from netns.routing import call, delivers
-from netns.tools import set_sysctls, wait_until
+from netns.fixtures.pods import PodPlugin, start_node
+from netns.fixtures.routing import call, delivers
+from netns.fixtures.tools import set_sysctls, wait_until
 from support.matrix import deep_only
 
 pytestmark = pytest.mark.usefixtures("podman_socket")

@@ -9,7 +9,7 @@ import pytest
 
 from meshnet.cli.lab.hosts import Underlay, terminate
 from meshnet.node.pod.networkd import remove_exemption
-from netns.tools import assert_succeeds, parse_json_output, wait_until
+from netns.fixtures.tools import assert_succeeds, parse_json_output, wait_until
 
 # Like Flatcar's default, this matches every device but a few kinds, of which TAP is not one.
 DEFAULT_NETWORK = "[Match]\nName=*\nType=!loopback bridge\nDriver=!veth\n[Network]\nDHCP=yes\n"

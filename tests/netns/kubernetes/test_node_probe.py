@@ -8,7 +8,7 @@ import pytest
 
 from meshnet.cli.lab.hosts import Underlay
 from meshnet.features.kubernetes.membership import dialler
-from netns.tools import PORT, drop_underlay_traffic, in_namespace, tcp_listener
+from netns.fixtures.tools import PORT, drop_underlay_traffic, in_namespace, tcp_listener
 
 # The kernel delays the last ACK for at most 200 ms, which a stalled prober can exceed.
 ATTEMPTS = 5

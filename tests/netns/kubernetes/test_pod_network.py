@@ -21,10 +21,24 @@ from meshnet.features.kubernetes.leftovers import exclude_leftovers, find_leftov
 from meshnet.linux.firewall.incremental.writer import GenerationDetector
 from meshnet.linux.firewall.nftables import NotificationSocket
 from meshnet.linux.routing.local_networks import list_local_networks
-from netns import tools
-from netns.pods import PodPlugin, start_node
-from netns.routing import BRIDGE_FILTERING, FORWARDING, call, delivers, get_ruleset, receive_all
-from netns.tools import devices, in_namespace, set_sysctls, tcp_listener, udp_socket, wait_until
+from netns.fixtures import tools
+from netns.fixtures.pods import PodPlugin, start_node
+from netns.fixtures.routing import (
+    BRIDGE_FILTERING,
+    FORWARDING,
+    call,
+    delivers,
+    get_ruleset,
+    receive_all,
+)
+from netns.fixtures.tools import (
+    devices,
+    in_namespace,
+    set_sysctls,
+    tcp_listener,
+    udp_socket,
+    wait_until,
+)
 from support.matrix import deep_only
 from support.prerequisites import require
 

@@ -12,7 +12,7 @@ from xml.etree import ElementTree
 
 import pytest
 
-from netns.tools import marked_processes, wait_until
+from netns.fixtures.tools import marked_processes, wait_until
 from overlays.meshnet_networks import MeshnetContainers
 from overlays.testbed import REMOTE, Testbed, Traffic
 from support.matrix import deep_only

@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from meshnet.cli.lab.hosts import Namespace, Underlay
-from netns.tools import (
+from netns.fixtures.tools import (
     MESHNET,
     Node,
     assert_succeeds,

@@ -15,8 +15,8 @@ import pytest
 
 from meshnet.client import Client
 from meshnet.errors import ApiError
-from netns.lab_command import LabCommand, lab_command
-from netns.tools import get_error_line, wait_until
+from netns.fixtures.lab_command import LabCommand, lab_command
+from netns.fixtures.tools import get_error_line, wait_until
 from support.matrix import deep_only
 
 DEAD_WITHIN_S = 10.0

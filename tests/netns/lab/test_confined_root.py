@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from netns.tools import MESHNET, NODE, get_error_line, node_arguments
+from netns.fixtures.tools import MESHNET, NODE, get_error_line, node_arguments
 
 DROP_CAPABILITIES = ("setpriv", "--bounding-set=-net_admin,-sys_admin", "--inh-caps=-all")
 # The limit belongs to the test's own user namespace.

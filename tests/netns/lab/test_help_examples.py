@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from meshnet.cli.lab.fault_commands import COMMANDS
-from netns.lab_command import LabCommand, lab_command
-from netns.tools import meshnet
+from netns.fixtures.lab_command import LabCommand, lab_command
+from netns.fixtures.tools import meshnet
 from support.docs_examples import Example, first_words, list_examples_with_output
 
 RUN_EXAMPLES = list_examples_with_output("lab run")

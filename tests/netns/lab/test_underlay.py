@@ -16,7 +16,14 @@ from meshnet.cli.lab.hosts import LabError, Namespace, Underlay
 from meshnet.cli.lab.impairments import Impairments
 from meshnet.cli.lab.mesh import LabMesh
 from meshnet.cli.lab.nat import inside_ipv4
-from netns.tools import Capture, pings, tcp_connection, tcp_listener, udp_socket, wait_until
+from netns.fixtures.tools import (
+    Capture,
+    pings,
+    tcp_connection,
+    tcp_listener,
+    udp_socket,
+    wait_until,
+)
 from support.matrix import deep_only
 
 PINGS = 1000

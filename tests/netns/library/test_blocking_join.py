@@ -3,7 +3,7 @@
 import sys
 
 from meshnet.cli.lab.hosts import Underlay
-from netns.programs import read_output, skip_unless_user_can_run
+from netns.fixtures.programs import read_output, skip_unless_user_can_run
 
 PROGRAM = """
 import contextlib, os, signal, socket, sys, time, meshnet

@@ -15,7 +15,7 @@ import pytest
 from websockets.sync.client import connect
 
 from meshnet.cli.lab.hosts import Underlay
-from netns.tools import assert_no_traceback, assert_succeeds, in_namespace, wait_until
+from netns.fixtures.tools import assert_no_traceback, assert_succeeds, in_namespace, wait_until
 from support.examples import EXAMPLES
 
 HTTP_PORT = 8000

@@ -14,8 +14,8 @@ import pytest
 
 from meshnet import ovs, tap, vxlan
 from meshnet.cli.lab.hosts import Namespace, Underlay
-from netns.fast_path import start_private_switch
-from netns.tools import PASSWORD, devices, pings, wait_until
+from netns.fixtures.fast_path import start_private_switch
+from netns.fixtures.tools import PASSWORD, devices, pings, wait_until
 from support.examples import EXAMPLES, get_docstring_program
 from support.pages import page, python_blocks, section
 from tunnels.ovs_probe import has_datapath

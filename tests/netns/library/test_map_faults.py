@@ -22,9 +22,9 @@ import attrs
 import pytest
 
 from meshnet.cli.lab.hosts import Underlay
-from netns import map_replica
-from netns.map_replica import VALUE_BYTES, read_clock
-from netns.tools import assert_no_traceback, assert_succeeds, run_command
+from netns.fixtures import map_replica
+from netns.fixtures.map_replica import VALUE_BYTES, read_clock
+from netns.fixtures.tools import assert_no_traceback, assert_succeeds, run_command
 from support.matrix import IS_DEEP, seeds
 from support.polling import block_until, eventually
 

@@ -17,10 +17,10 @@ import pytest
 
 from meshnet.cli.lab.hosts import Underlay
 from meshnet.node.host.overlay_mtu import read_mtu_record
-from netns import programs
-from netns.attaching import AUTO, Site
-from netns.policies import attach_labelled, post_policy
-from netns.programs import (
+from netns.fixtures import programs
+from netns.fixtures.attaching import AUTO, Site
+from netns.fixtures.policies import attach_labelled, post_policy
+from netns.fixtures.programs import (
     HIDE_NFT,
     RUN,
     SECRET,
@@ -35,8 +35,8 @@ from netns.programs import (
     skip_unless_user_can_run,
     start_as_user,
 )
-from netns.services import Backend, query_tcp
-from netns.tools import (
+from netns.fixtures.services import Backend, query_tcp
+from netns.fixtures.tools import (
     MESHNET,
     PASSWORD,
     get_error_line,

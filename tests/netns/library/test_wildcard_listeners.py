@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from meshnet.cli.lab.hosts import Underlay
-from netns.attaching import Site
+from netns.fixtures.attaching import Site
 from support.former_release import LAST_RELEASE
 from support.polling import eventually
 

@@ -1,7 +1,7 @@
 """A node advertises its underlay address early, so that peers can refer newcomers to it."""
 
 from meshnet.cli.lab.hosts import Underlay
-from netns.attaching import Site
+from netns.fixtures.attaching import Site
 
 FEATURE = """
 import contextlib, pathlib

@@ -2,8 +2,8 @@
 
 from meshnet.cli.lab.hosts import Underlay
 from meshnet.client import Client
-from netns.attaching import Host, Site
-from netns.tools import wait_until
+from netns.fixtures.attaching import Host, Site
+from netns.fixtures.tools import wait_until
 from support.matrix import deep_only
 from support.troubles import list_own_troubles
 

@@ -4,9 +4,9 @@ import pytest
 
 from meshnet import generate_recovery_key
 from meshnet.cli.lab.partitions import port_name
-from netns.attaching import AUTO
-from netns.policies import attach_labelled
-from netns.tools import wait_until
+from netns.fixtures.attaching import AUTO
+from netns.fixtures.policies import attach_labelled
+from netns.fixtures.tools import wait_until
 from support.matrix import deep_only
 
 TIMEOUT_S = 60

@@ -10,14 +10,14 @@ from meshnet.cli.lab.hosts import UNDERLAY_IPV4, Underlay
 from meshnet.cli.lab.partitions import Partitions, build_hub_rules
 from meshnet.errors import CloseCode
 from meshnet.wire.roster_messages import JoinRefusal
-from netns.attaching import AUTO, Site
-from netns.balancing import create_service, wait_for_slots
-from netns.deployment import take_over
-from netns.eviction import TIMEOUT_S, LockedMesh, run_traffic
-from netns.fast_path import start_private_switch
-from netns.naming import parse_dig
-from netns.policies import DATA_PATHS
-from netns.tools import wait_until
+from netns.fixtures.attaching import AUTO, Site
+from netns.fixtures.balancing import create_service, wait_for_slots
+from netns.fixtures.deployment import take_over
+from netns.fixtures.eviction import TIMEOUT_S, LockedMesh, run_traffic
+from netns.fixtures.fast_path import start_private_switch
+from netns.fixtures.naming import parse_dig
+from netns.fixtures.policies import DATA_PATHS
+from netns.fixtures.tools import wait_until
 from support.flow_cache import find_unavailability, read_counter, wait_for_hits
 from support.matrix import deep_only
 

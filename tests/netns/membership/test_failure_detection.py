@@ -10,7 +10,7 @@ from collections.abc import Iterator
 import pytest
 
 from meshnet.cli.lab.mesh import LabHost, LabMesh
-from netns.tools import (
+from netns.fixtures.tools import (
     PingStream,
     drop_underlay_traffic,
     get_report,

@@ -9,7 +9,7 @@ import pytest
 from meshnet.cli.lab.hosts import Underlay
 from meshnet.cli.lab.mesh import LabHost, LabMesh
 from meshnet.errors import CloseCode
-from netns.tools import (
+from netns.fixtures.tools import (
     Node,
     PingStream,
     devices,

@@ -5,9 +5,9 @@ import json
 import time
 
 from meshnet.client import Client
-from netns.attaching import AUTO
-from netns.deployment import PORT, Conversations, take_over
-from netns.programs import (
+from netns.fixtures.attaching import AUTO
+from netns.fixtures.deployment import PORT, Conversations, take_over
+from netns.fixtures.programs import (
     RUN,
     TIMEOUT_S,
     USER,
@@ -18,8 +18,8 @@ from netns.programs import (
     skip_unless_user_can_run,
     start_as_user,
 )
-from netns.services import Backend
-from netns.tools import PASSWORD, get_error_line, wait_until
+from netns.fixtures.services import Backend
+from netns.fixtures.tools import PASSWORD, get_error_line, wait_until
 from support.matrix import deep_only
 
 REKEY_AFTER_S = 2

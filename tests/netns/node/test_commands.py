@@ -8,8 +8,15 @@ import pytest
 
 import meshnet as package
 from meshnet.cli.lab.mesh import LabHost, LabMesh
-from netns.containers import BRIDGE
-from netns.tools import get_error_line, get_report, meshnet, parse_json_output, pings, wait_until
+from netns.fixtures.containers import BRIDGE
+from netns.fixtures.tools import (
+    get_error_line,
+    get_report,
+    meshnet,
+    parse_json_output,
+    pings,
+    wait_until,
+)
 
 QUERY_COMMANDS = ("status", "peers", "connections", "targets", "report")
 

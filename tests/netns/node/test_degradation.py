@@ -7,11 +7,11 @@ import signal
 import pytest
 
 from meshnet.linux import kernel
-from netns.attaching import AUTO
-from netns.degradation import BASIC_PROGRAMS, USES, RejectingNft, Scenario, check_host
-from netns.policies import post_policy
-from netns.probes import TIMEOUT_S
-from netns.tools import MESHNET, wait_until
+from netns.fixtures.attaching import AUTO
+from netns.fixtures.degradation import BASIC_PROGRAMS, USES, RejectingNft, Scenario, check_host
+from netns.fixtures.policies import post_policy
+from netns.fixtures.probes import TIMEOUT_S
+from netns.fixtures.tools import MESHNET, wait_until
 from support.docs_examples import first_words, list_examples_with_output
 from support.matrix import deep_only
 from support.prerequisites import has_esp

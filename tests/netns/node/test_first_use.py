@@ -3,14 +3,14 @@
 import os
 import signal
 import time
-from pathlib import Path
 
 import pytest
 
 from meshnet.features.policy.service import CALL_TIMEOUT_S
-from netns.deployment import PORT, Deployment
-from netns.policies import find_enforcer
+from netns.fixtures.deployment import PORT, Deployment
+from netns.fixtures.policies import find_enforcer
 from support.matrix import deep_only
+from support.tree import ROOT
 from support.view_client import run_view
 
 pytestmark = pytest.mark.usefixtures("podman_socket")
@@ -20,7 +20,7 @@ MAX_MODULES = 10
 
 
 def test_features_are_imported_outside_the_event_loop(site):
-    counter = Path(__file__).with_name("import_counter.py")
+    counter = ROOT / "tests/netns/fixtures/import_counter.py"
     lab = Deployment(site, "direct", "--fastpath", "off", "--feature", str(counter))
     lab.start_workloads()
     lab.hosts[0].call_api("GET", "diagnose", source="api", destination=f"db:{PORT}")

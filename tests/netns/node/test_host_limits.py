@@ -12,9 +12,9 @@ import pytest
 from meshnet.cli.lab.hosts import Underlay, terminate
 from meshnet.linux.links import list_links
 from meshnet.linux.monitor import ChangeSocket, LinkCache
-from netns.attaching import AUTO, Site
-from netns.plugins import BIN, cni, get_error_code, get_netns_path, netavark
-from netns.tools import devices, environment, get_error_line, in_namespace, meshnet
+from netns.fixtures.attaching import AUTO, Site
+from netns.fixtures.plugins import BIN, cni, get_error_code, get_netns_path, netavark
+from netns.fixtures.tools import devices, environment, get_error_line, in_namespace, meshnet
 from support.matrix import deep_only
 
 # Binds a port, and runs the plugin through a program called netavark, as podman 5.3 does.

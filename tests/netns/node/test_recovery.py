@@ -10,8 +10,8 @@ import pytest
 from meshnet.cli.lab.hosts import Underlay
 from meshnet.errors import ApiError
 from meshnet.store.identity import SPARE_FILE
-from netns.attaching import AUTO, Host, Site
-from netns.tools import NODE, get_error_line, node_arguments, udp_socket, wait_until
+from netns.fixtures.attaching import AUTO, Host, Site
+from netns.fixtures.tools import NODE, get_error_line, node_arguments, udp_socket, wait_until
 
 SMALL_RANGE = ("--ipalloc-range", "10.50.0.0/27")
 

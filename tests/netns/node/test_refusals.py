@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from meshnet.cli.lab.hosts import Namespace, Underlay
-from netns.tools import (
+from netns.fixtures.tools import (
     NODE,
     PORT,
     Node,

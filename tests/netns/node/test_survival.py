@@ -6,10 +6,10 @@ import time
 import pytest
 
 from meshnet.cli.lab.hosts import Underlay
-from netns.policies import DATA_PATHS
-from netns.standing import CONTINUES, HALF_CLOSED, Route, Standing
-from netns.survival import DIRECT, POLICY, VIP, SurvivalContract
-from netns.tools import set_sysctls
+from netns.fixtures.policies import DATA_PATHS
+from netns.fixtures.standing import CONTINUES, HALF_CLOSED, Route, Standing
+from netns.fixtures.survival import DIRECT, POLICY, VIP, SurvivalContract
+from netns.fixtures.tools import set_sysctls
 from support.flow_cache import CACHE_OFF
 from support.matrix import deep_only
 

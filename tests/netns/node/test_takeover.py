@@ -19,8 +19,8 @@ from meshnet.linux.firewall.nftables import list_tables
 from meshnet.linux.links import delete_link
 from meshnet.ovs.stale_tunnels import remove_tunnels
 from meshnet.settings.options import EXIT_FAILURE, EXIT_REPLACED
-from netns.fast_path import VNI, VXLAN_PORT
-from netns.takeover import (
+from netns.fixtures.fast_path import VNI, VXLAN_PORT
+from netns.fixtures.takeover import (
     TIMEOUT_S,
     NumberedStream,
     TakeoverContract,
@@ -30,7 +30,13 @@ from netns.takeover import (
     take_over,
     wait_renegotiated,
 )
-from netns.tools import Node, in_namespace, node_arguments, wait_for_stable_addresses, wait_until
+from netns.fixtures.tools import (
+    Node,
+    in_namespace,
+    node_arguments,
+    wait_for_stable_addresses,
+    wait_until,
+)
 from support.former_release import LAST_RELEASE, unpack
 from support.samples import mac
 

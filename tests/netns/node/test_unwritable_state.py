@@ -7,7 +7,7 @@ import pytest
 
 from meshnet.errors import ApiError
 from meshnet.settings.options import EXIT_REPLACED
-from netns.tools import wait_until
+from netns.fixtures.tools import wait_until
 from support.matrix import deep_only
 
 

@@ -23,8 +23,8 @@ import pytest
 from meshnet.cli.lab.hosts import Underlay
 from meshnet.client import Client
 from meshnet.features.attach.operations import detach
-from netns.attaching import Box, Host
-from netns.policies import (
+from netns.fixtures.attaching import Box, Host
+from netns.fixtures.policies import (
     DATA_PATHS,
     attach_labelled,
     find_enforcer,
@@ -35,9 +35,9 @@ from netns.policies import (
     start_kubernetes_host,
     wait_in_force,
 )
-from netns.probes import TIMEOUT_S, Prober, list_probes
-from netns.standing import CONTINUES, Route, Standing
-from netns.tools import wait_until
+from netns.fixtures.probes import TIMEOUT_S, Prober, list_probes
+from netns.fixtures.standing import CONTINUES, Route, Standing
+from netns.fixtures.tools import wait_until
 from support.flow_cache import CACHE_OPTIONS, MIN_DATAGRAM_BYTES, has_cache, read_counter
 from support.kubernetes_objects import make_namespace, make_node, make_pod
 from support.matrix import seeds

@@ -5,10 +5,10 @@ import socket
 
 import pytest
 
-from netns.attaching import AUTO
-from netns.policies import attach_labelled, post_policy, start_hosts, wait_in_force
-from netns.probes import TIMEOUT_S
-from netns.tools import in_namespace, tcp_connection, tcp_listener, udp_socket, wait_until
+from netns.fixtures.attaching import AUTO
+from netns.fixtures.policies import attach_labelled, post_policy, start_hosts, wait_in_force
+from netns.fixtures.probes import TIMEOUT_S
+from netns.fixtures.tools import in_namespace, tcp_connection, tcp_listener, udp_socket, wait_until
 from support.former_release import LAST_RELEASE
 
 pytestmark = pytest.mark.usefixtures("podman_socket")

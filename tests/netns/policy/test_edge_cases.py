@@ -14,12 +14,12 @@ from meshnet.features.policy.engine.engine import PolicyEngine
 from meshnet.features.policy.engine.guards import derive_link_local
 from meshnet.linux.firewall.incremental.snapshot import TableSnapshots
 from meshnet.linux.firewall.incremental.writer import ModelWriter
-from netns.attaching import AUTO
-from netns.forged_frames import INTERFACE
-from netns.policies import attach_labelled, post_policy
-from netns.probes import TIMEOUT_S, Probe, Prober, list_probes
-from netns.routing import FORWARDING, add_network
-from netns.tools import in_namespace, mac_address, set_sysctls, udp_socket, wait_until
+from netns.fixtures.attaching import AUTO
+from netns.fixtures.forged_frames import INTERFACE
+from netns.fixtures.policies import attach_labelled, post_policy
+from netns.fixtures.probes import TIMEOUT_S, Probe, Prober, list_probes
+from netns.fixtures.routing import FORWARDING, add_network
+from netns.fixtures.tools import in_namespace, mac_address, set_sysctls, udp_socket, wait_until
 from support.networkpolicy.changes import KEYS, PEER, generate_fact
 from support.networkpolicy.overlay import SETTINGS
 from support.view_failures import read_failures

@@ -13,13 +13,13 @@ from pathlib import Path
 import pytest
 
 from meshnet.settings.options import EXIT_REPLACED
-from netns import tools
-from netns.attaching import AUTO
-from netns.firewalls import set_br_netfilter
-from netns.policies import apply_policy, attach_labelled, post_policy
-from netns.probes import TIMEOUT_S, Prober, list_probes
-from netns.takeover import NumberedStream
-from netns.tools import assert_succeeds, wait_until
+from netns.fixtures import tools
+from netns.fixtures.attaching import AUTO
+from netns.fixtures.firewalls import set_br_netfilter
+from netns.fixtures.policies import apply_policy, attach_labelled, post_policy
+from netns.fixtures.probes import TIMEOUT_S, Prober, list_probes
+from netns.fixtures.takeover import NumberedStream
+from netns.fixtures.tools import assert_succeeds, wait_until
 
 POLICY = '[db]\nselect = "service=db"\naccept = [{ from = "service=api" }]\n'
 BLOCKED = "policy-containers-blocked"

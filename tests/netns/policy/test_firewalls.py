@@ -9,12 +9,17 @@ import pytest
 from meshnet.features.firewall.drop_detector import _read_counts
 from meshnet.linux.firewall.incremental.model import TableModel
 from meshnet.linux.firewall.probes import Target, build_counter_table
-from netns.attaching import AUTO
-from netns.docker import Docker
-from netns.firewalls import FirewallHost, find_firewall_troubles, find_skip_reason, set_br_netfilter
-from netns.policies import DATA_PATHS, apply_policy, attach_labelled, wait_for_data_path
-from netns.probes import TIMEOUT_S, Prober, list_probes
-from netns.tools import assert_succeeds, in_namespace, wait_until
+from netns.fixtures.attaching import AUTO
+from netns.fixtures.docker import Docker
+from netns.fixtures.firewalls import (
+    FirewallHost,
+    find_firewall_troubles,
+    find_skip_reason,
+    set_br_netfilter,
+)
+from netns.fixtures.policies import DATA_PATHS, apply_policy, attach_labelled, wait_for_data_path
+from netns.fixtures.probes import TIMEOUT_S, Prober, list_probes
+from netns.fixtures.tools import assert_succeeds, in_namespace, wait_until
 from support.matrix import deep_only, sample
 
 POLICY = '[db]\nselect = "service=db"\naccept = [{ from = "service=api" }]\n'
@@ -22,7 +27,7 @@ DROPS = "iptables{0} -A FORWARD -j REJECT; ip6tables{0} -P FORWARD DROP"
 NFT_DROP = "table inet own { chain own { type filter hook forward priority -100; policy drop; }; }"
 FIREWALLS = ("iptables", "nftables", "iptables-legacy", "ufw", "firewalld", "docker")
 # In the first cases, the policy newly exposes bridged traffic to the firewall. The sample omits the
-# firewalls that are slow to start, as test_netns_firewall_matrix.py applies a policy beside each.
+# firewalls that are slow to start, as firewall/test_matrix.py applies a policy beside each.
 CASES = [(name, *rest) for rest in itertools.product((0, 1), DATA_PATHS) for name in FIREWALLS]
 
 

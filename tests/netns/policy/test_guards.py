@@ -11,9 +11,9 @@ from functools import partial
 import pytest
 
 from meshnet.cli.lab.hosts import terminate
-from netns import forged_frames
-from netns.cached_probes import cache_frames
-from netns.forged_frames import (
+from netns.fixtures import forged_frames
+from netns.fixtures.cached_probes import cache_frames
+from netns.fixtures.forged_frames import (
     INTERFACE,
     LLDP_ADDRESS,
     MARKER_BYTES,
@@ -23,10 +23,16 @@ from netns.forged_frames import (
     build_udp,
     read_identity,
 )
-from netns.policies import DATA_PATHS, attach_labelled, post_policy, start_hosts, wait_in_force
-from netns.probes import TIMEOUT_S, Probe, Prober, list_probes
-from netns.routing import FORWARDING, add_network, receive_all
-from netns.tools import Capture, raw_socket, set_sysctls, udp_socket, wait_until
+from netns.fixtures.policies import (
+    DATA_PATHS,
+    attach_labelled,
+    post_policy,
+    start_hosts,
+    wait_in_force,
+)
+from netns.fixtures.probes import TIMEOUT_S, Probe, Prober, list_probes
+from netns.fixtures.routing import FORWARDING, add_network, receive_all
+from netns.fixtures.tools import Capture, raw_socket, set_sysctls, udp_socket, wait_until
 from support.flow_cache import CACHE_OPTIONS
 from support.matrix import deep_only
 

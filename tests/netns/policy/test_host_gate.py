@@ -9,11 +9,11 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from meshnet.cli.lab.hosts import Underlay
-from netns.attaching import AUTO
-from netns.degradation import BASIC_PROGRAMS, RejectingNft
-from netns.policies import DATA_PATHS, post_policy, wait_for_data_path
-from netns.probes import TIMEOUT_S, Probe, Prober
-from netns.tools import NODE, node_arguments, wait_until
+from netns.fixtures.attaching import AUTO
+from netns.fixtures.degradation import BASIC_PROGRAMS, RejectingNft
+from netns.fixtures.policies import DATA_PATHS, post_policy, wait_for_data_path
+from netns.fixtures.probes import TIMEOUT_S, Probe, Prober
+from netns.fixtures.tools import NODE, node_arguments, wait_until
 from support.matrix import deep_only
 
 ADDRESS, BLOCKED = "10.99.0.2", "policy-host-blocked"

@@ -11,11 +11,11 @@ import pytest
 from meshnet.features.policy import LEASES_FILE
 from meshnet.features.policy.name_tracker import read_leases, write_leases
 from meshnet.settings.options import EXIT_REPLACED
-from netns.attaching import AUTO
-from netns.outside import PORT, UPSTREAM, Outside, connects, echoes, look_up
-from netns.policies import attach_labelled, find_enforcer, post_policy
-from netns.probes import TIMEOUT_S
-from netns.tools import assert_succeeds, tcp_connection, tcp_listener, wait_until
+from netns.fixtures.attaching import AUTO
+from netns.fixtures.outside import PORT, UPSTREAM, Outside, connects, echoes, look_up
+from netns.fixtures.policies import attach_labelled, find_enforcer, post_policy
+from netns.fixtures.probes import TIMEOUT_S
+from netns.fixtures.tools import assert_succeeds, tcp_connection, tcp_listener, wait_until
 from support.former_release import LAST_RELEASE
 from support.matrix import deep_only
 

@@ -4,12 +4,12 @@ import json
 
 import pytest
 
-from netns.bare_host import COMMAND
-from netns.compose import find_skip_reason as find_compose_skip_reason
-from netns.engines import IMAGE, RuntimeHost, find_skip_reason
-from netns.outside import PORT, UPSTREAM, Outside
-from netns.probes import TIMEOUT_S
-from netns.tools import wait_until
+from netns.fixtures.bare_host import COMMAND
+from netns.fixtures.compose import find_skip_reason as find_compose_skip_reason
+from netns.fixtures.engines import IMAGE, RuntimeHost, find_skip_reason
+from netns.fixtures.outside import PORT, UPSTREAM, Outside
+from netns.fixtures.probes import TIMEOUT_S
+from netns.fixtures.tools import wait_until
 from support.matrix import deep_only
 
 _SKIP_REASON = find_skip_reason(needs_current=True) or find_compose_skip_reason()

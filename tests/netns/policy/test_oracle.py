@@ -11,9 +11,9 @@ from random import Random
 
 import pytest
 
-from netns.attaching import Site
-from netns.cached_probes import CachedFlows
-from netns.policies import (
+from netns.fixtures.attaching import Site
+from netns.fixtures.cached_probes import CachedFlows
+from netns.fixtures.policies import (
     DATA_PATHS,
     count_subjects,
     run_cni,
@@ -21,9 +21,9 @@ from netns.policies import (
     start_kubernetes_host,
     wait_for_data_path,
 )
-from netns.probes import TIMEOUT_S, Probe, Prober
-from netns.routing import FORWARDING
-from netns.tools import set_sysctls, wait_until
+from netns.fixtures.probes import TIMEOUT_S, Probe, Prober
+from netns.fixtures.routing import FORWARDING
+from netns.fixtures.tools import set_sysctls, wait_until
 from support.flow_cache import CACHE_OPTIONS
 from support.kubernetes_objects import make_namespace
 from support.matrix import IS_DEEP, deep_only, expand_seed, seeds

@@ -14,14 +14,20 @@ import pytest
 from meshnet.cli.lab.hosts import Underlay
 from meshnet.features.policy.enforcer.enforcer import MAINTENANCE_INTERVAL_S
 from meshnet.linux.firewall import conntrack
-from netns import multicast
-from netns.attaching import Site
-from netns.forged_frames import ACK, FIN, INTERFACE, RST, SYN, build_tcp, read_identity
-from netns.policies import attach_labelled, find_enforcer, post_policy, start_hosts, wait_in_force
-from netns.probes import TIMEOUT_S, Probe, Prober
-from netns.routing import BRIDGE_FILTERING, FORWARDING
-from netns.standing import CONTINUES, DOWNLOAD, IDLE, PUSH, QUIET, STALLS, Route, Standing
-from netns.tools import (
+from netns.fixtures import multicast
+from netns.fixtures.attaching import Site
+from netns.fixtures.forged_frames import ACK, FIN, INTERFACE, RST, SYN, build_tcp, read_identity
+from netns.fixtures.policies import (
+    attach_labelled,
+    find_enforcer,
+    post_policy,
+    start_hosts,
+    wait_in_force,
+)
+from netns.fixtures.probes import TIMEOUT_S, Probe, Prober
+from netns.fixtures.routing import BRIDGE_FILTERING, FORWARDING
+from netns.fixtures.standing import CONTINUES, DOWNLOAD, IDLE, PUSH, QUIET, STALLS, Route, Standing
+from netns.fixtures.tools import (
     Capture,
     flush_conntrack,
     in_namespace,

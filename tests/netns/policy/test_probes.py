@@ -2,8 +2,8 @@
 
 import pytest
 
-from netns.policies import attach_labelled, start_hosts
-from netns.probes import Prober, list_probes
+from netns.fixtures.policies import attach_labelled, start_hosts
+from netns.fixtures.probes import Prober, list_probes
 
 pytestmark = pytest.mark.usefixtures("podman_socket")
 

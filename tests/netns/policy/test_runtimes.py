@@ -11,12 +11,12 @@ from typing import NamedTuple
 import pytest
 
 from meshnet.cli.lab.hosts import Underlay
-from netns.attaching import Site
-from netns.bare_host import COMMAND
-from netns.engines import IMAGE, RuntimeHost, find_skip_reason
-from netns.probes import TIMEOUT_S, Probe, Prober
-from netns.runtime_gate import ALL_REQUESTS, INSPECTS, RuntimeGate
-from netns.tools import in_namespace, tcp_connection, tcp_listener, wait_until
+from netns.fixtures.attaching import Site
+from netns.fixtures.bare_host import COMMAND
+from netns.fixtures.engines import IMAGE, RuntimeHost, find_skip_reason
+from netns.fixtures.probes import TIMEOUT_S, Probe, Prober
+from netns.fixtures.runtime_gate import ALL_REQUESTS, INSPECTS, RuntimeGate
+from netns.fixtures.tools import in_namespace, tcp_connection, tcp_listener, wait_until
 from support.matrix import deep_only
 
 pytestmark = [

@@ -10,7 +10,7 @@ from meshnet.features.policy.engine.engine import PolicyEngine
 from meshnet.linux.firewall import nftables
 from meshnet.linux.firewall.incremental.writer import ModelWriter
 from meshnet.linux.firewall.tables import count_rules
-from netns.tools import in_namespace
+from netns.fixtures.tools import in_namespace
 from support.matrix import seeds
 from support.networkpolicy.changes import KEYS, PEER, generate_change, generate_fact
 from support.networkpolicy.overlay import SETTINGS

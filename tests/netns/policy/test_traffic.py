@@ -8,11 +8,17 @@ import pytest
 from meshnet.cli.lab.hosts import Underlay
 from meshnet.client import Client
 from meshnet.features.attach.operations import detach
-from netns.attaching import AUTO
-from netns.policies import DATA_PATHS, attach_labelled, post_policy, start_hosts, wait_in_force
-from netns.probes import TIMEOUT_S, Probe, Prober, list_probes
-from netns.routing import receive_all
-from netns.tools import raw_socket, set_sysctls, tcp_connection, udp_socket, wait_until
+from netns.fixtures.attaching import AUTO
+from netns.fixtures.policies import (
+    DATA_PATHS,
+    attach_labelled,
+    post_policy,
+    start_hosts,
+    wait_in_force,
+)
+from netns.fixtures.probes import TIMEOUT_S, Probe, Prober, list_probes
+from netns.fixtures.routing import receive_all
+from netns.fixtures.tools import raw_socket, set_sysctls, tcp_connection, udp_socket, wait_until
 from support.matrix import deep_only
 from support.samples import BROADCAST, ethernet, mac
 

@@ -5,9 +5,9 @@ from ipaddress import ip_address, ip_network
 
 import pytest
 
-from netns.policies import apply_policy, attach_labelled, start_hosts
-from netns.probes import Prober, list_probes
-from netns.tools import wait_until
+from netns.fixtures.policies import apply_policy, attach_labelled, start_hosts
+from netns.fixtures.probes import Prober, list_probes
+from netns.fixtures.tools import wait_until
 from support.view_failures import read_failures
 
 pytestmark = pytest.mark.usefixtures("podman_socket")

@@ -12,9 +12,9 @@ import pytest
 from meshnet.cli.lab.hosts import Underlay
 from meshnet.errors import ApiError
 from meshnet.linux.firewall import conntrack
-from netns import pods, programs
-from netns.attaching import AUTO
-from netns.office import (
+from netns.fixtures import pods, programs
+from netns.fixtures.attaching import AUTO
+from netns.fixtures.office import (
     ACCEPT,
     FILTER,
     FORWARD,
@@ -38,8 +38,14 @@ from netns.office import (
     wait_for_gateway,
     wait_for_states,
 )
-from netns.programs import SECRET
-from netns.tools import assert_succeeds, in_namespace, set_sysctls, tcp_connection, wait_until
+from netns.fixtures.programs import SECRET
+from netns.fixtures.tools import (
+    assert_succeeds,
+    in_namespace,
+    set_sysctls,
+    tcp_connection,
+    wait_until,
+)
 from support.matrix import IS_DEEP, deep_only
 from support.view_client import ViewClient
 

@@ -6,9 +6,9 @@ from types import SimpleNamespace
 import pytest
 
 from meshnet.cli.lab.hosts import Underlay
-from netns.bare_host import COMMAND
-from netns.engines import IMAGE, RuntimeHost, find_skip_reason
-from netns.office import (
+from netns.fixtures.bare_host import COMMAND
+from netns.fixtures.engines import IMAGE, RuntimeHost, find_skip_reason
+from netns.fixtures.office import (
     ACCEPT,
     FORWARD,
     IPV6_FORWARDING,
@@ -19,7 +19,7 @@ from netns.office import (
     query,
     wait_for_gateway,
 )
-from netns.tools import PASSWORD, set_sysctls
+from netns.fixtures.tools import PASSWORD, set_sysctls
 from support.matrix import deep_only
 from support.pages import page, section
 

@@ -14,10 +14,10 @@ from ipaddress import ip_address
 import pytest
 
 from meshnet.cli.lab.hosts import Underlay
-from netns.attaching import AUTO
-from netns.engines import RuntimeHost, find_skip_reason
-from netns.locked_deployment import run_docker_container
-from netns.office import (
+from netns.fixtures.attaching import AUTO
+from netns.fixtures.engines import RuntimeHost, find_skip_reason
+from netns.fixtures.locked_deployment import run_docker_container
+from netns.fixtures.office import (
     ACCEPT,
     FILTER,
     FORWARD,
@@ -40,8 +40,14 @@ from netns.office import (
     wait_for_gateway,
     wait_for_states,
 )
-from netns.programs import SECRET
-from netns.tools import assert_succeeds, set_sysctls, tcp_connection, udp_socket, wait_until
+from netns.fixtures.programs import SECRET
+from netns.fixtures.tools import (
+    assert_succeeds,
+    set_sysctls,
+    tcp_connection,
+    udp_socket,
+    wait_until,
+)
 from support.matrix import deep_only
 from support.view_client import ViewClient
 

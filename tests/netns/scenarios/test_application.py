@@ -4,9 +4,15 @@ import operator
 
 import pytest
 
-from netns.attaching import Site
-from netns.tools import wait_until_equal
-from netns.wiki import deploy_wiki, find_skip_reason, lose_power, request_page, wait_until_healthy
+from netns.fixtures.attaching import Site
+from netns.fixtures.tools import wait_until_equal
+from netns.fixtures.wiki import (
+    deploy_wiki,
+    find_skip_reason,
+    lose_power,
+    request_page,
+    wait_until_healthy,
+)
 from support.matrix import deep_only
 from support.troubles import list_own_troubles
 

@@ -1,6 +1,6 @@
 """A locked mesh with 20 ms of RTT keeps all features working together, through any two operations.
 
-test_netns_features_alone.py covers what one feature would hide by supplying another's state.
+scenarios/test_features_alone.py covers what one feature would hide by supplying another's state.
 """
 
 import contextlib
@@ -12,17 +12,17 @@ from pathlib import Path
 import pytest
 
 from meshnet.cli.lab.impairments import Impairments
-from netns.attaching import Site
-from netns.balancing import wait_for_slots
-from netns.defaults import DefaultsContract
-from netns.deployment import PORT, Conversations, take_over
-from netns.engines import find_skip_reason
-from netns.locked_deployment import FullDeployment
-from netns.office import PREFIXES, SERVER, assert_echo, open_stream, wait_for_gateway
-from netns.policies import wait_in_force
-from netns.probes import Prober, list_probes
-from netns.services import query_tcp
-from netns.tools import assert_succeeds, wait_until_equal
+from netns.fixtures.attaching import Site
+from netns.fixtures.balancing import wait_for_slots
+from netns.fixtures.defaults import DefaultsContract
+from netns.fixtures.deployment import PORT, Conversations, take_over
+from netns.fixtures.engines import find_skip_reason
+from netns.fixtures.locked_deployment import FullDeployment
+from netns.fixtures.office import PREFIXES, SERVER, assert_echo, open_stream, wait_for_gateway
+from netns.fixtures.policies import wait_in_force
+from netns.fixtures.probes import Prober, list_probes
+from netns.fixtures.services import query_tcp
+from netns.fixtures.tools import assert_succeeds, wait_until_equal
 from support.matrix import deep_only
 from support.polling import eventually
 

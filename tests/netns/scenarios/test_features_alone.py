@@ -6,11 +6,11 @@ Beside other features, a feature may depend on a channel that only another one o
 import pytest
 
 from meshnet.cli.lab.impairments import Impairments
-from netns.attaching import Site
-from netns.deployment import Deployment
-from netns.locked_deployment import LockedDeployment
-from netns.office import add_routes
-from netns.tools import assert_succeeds
+from netns.fixtures.attaching import Site
+from netns.fixtures.deployment import Deployment
+from netns.fixtures.locked_deployment import LockedDeployment
+from netns.fixtures.office import add_routes
+from netns.fixtures.tools import assert_succeeds
 from support.cli import run_cli
 from support.matrix import deep_only
 from support.polling import eventually

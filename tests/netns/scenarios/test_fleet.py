@@ -12,10 +12,10 @@ import pytest
 
 from meshnet import generate_recovery_key
 from meshnet.cli.lab.hosts import Underlay
-from netns.attaching import AUTO, Site
-from netns.policies import attach_labelled, post_policy
-from netns.services import Backend, HttpLoad, query_tcp
-from netns.tools import PASSWORD, wait_until
+from netns.fixtures.attaching import AUTO, Site
+from netns.fixtures.policies import attach_labelled, post_policy
+from netns.fixtures.services import Backend, HttpLoad, query_tcp
+from netns.fixtures.tools import PASSWORD, wait_until
 from support.matrix import deep_only
 
 POLICY = '[web]\nselect = "role=web"\naccept = [{ from = "role=client", ports = [8080] }]\n'
@@ -31,7 +31,7 @@ MARGIN_S = 2
 @pytest.fixture(autouse=True)
 def _extend_timeouts(monkeypatch):
     """A joining node is ready only after its admission, and shares the CPU with the whole fleet."""
-    monkeypatch.setattr("netns.tools.TIMEOUT_SCALE", 4)
+    monkeypatch.setattr("netns.fixtures.tools.TIMEOUT_SCALE", 4)
 
 
 def wait_for(condition, what):

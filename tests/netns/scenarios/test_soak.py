@@ -18,11 +18,11 @@ from meshnet.client import Client
 from meshnet.core.switch.switch import MAC_AGE_S
 from meshnet.errors import ApiError
 from meshnet.store.journal import COMPACTION_FACTOR, MIN_COMPACTION_BYTES
-from netns.attaching import Box, Site
-from netns.bare_host import parse_join_commands
-from netns.debian import DebianHost, require_root
-from netns.standing import CONTINUES, Route, Standing
-from netns.tools import wait_until
+from netns.fixtures.attaching import Box, Site
+from netns.fixtures.bare_host import parse_join_commands
+from netns.fixtures.debian import DebianHost, require_root
+from netns.fixtures.standing import CONTINUES, Route, Standing
+from netns.fixtures.tools import wait_until
 from support.checkout import Checkout
 from support.matrix import search_only
 

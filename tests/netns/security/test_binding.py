@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 
 from meshnet.linux.firewall.probes import PROBE_MAC
-from netns.attaching import Site
-from netns.balancing import create_service
-from netns.containers import BRIDGE
-from netns.deployment import Conversations, take_over
-from netns.forged_frames import (
+from netns.fixtures.attaching import Site
+from netns.fixtures.balancing import create_service
+from netns.fixtures.containers import BRIDGE
+from netns.fixtures.deployment import Conversations, take_over
+from netns.fixtures.forged_frames import (
     INTERFACE,
     MARKER_BYTES,
     PORT,
@@ -23,16 +23,23 @@ from netns.forged_frames import (
     pack_address,
     read_identity,
 )
-from netns.impersonation import (
+from netns.fixtures.impersonation import (
     AUDITED_POLICY,
     POLICY,
     Impersonation,
     build_impersonating_frames,
 )
-from netns.policies import attach_labelled, wait_in_force
-from netns.probes import TIMEOUT_S, Prober, list_probes
-from netns.services import Backend
-from netns.tools import Capture, assert_succeeds, in_namespace, raw_socket, udp_socket, wait_until
+from netns.fixtures.policies import attach_labelled, wait_in_force
+from netns.fixtures.probes import TIMEOUT_S, Prober, list_probes
+from netns.fixtures.services import Backend
+from netns.fixtures.tools import (
+    Capture,
+    assert_succeeds,
+    in_namespace,
+    raw_socket,
+    udp_socket,
+    wait_until,
+)
 from support.matrix import deep_only
 from support.samples import BROADCAST
 

@@ -1,28 +1,28 @@
 """The address bindings pass honest traffic, and also protect a peer that has no bridge.
 
-test_netns_everything.py covers services, masquerading, Docker and subnet routes under them.
+scenarios/test_everything.py covers services, masquerading, Docker and subnet routes under them.
 """
 
 import pytest
 
-from netns.attaching import AUTO, Site
-from netns.containers import BRIDGE, container
-from netns.forged_frames import INTERFACE, PORT, build_udp
-from netns.impersonation import (
+from netns.fixtures.attaching import AUTO, Site
+from netns.fixtures.containers import BRIDGE, container
+from netns.fixtures.forged_frames import INTERFACE, PORT, build_udp
+from netns.fixtures.impersonation import (
     POLICY,
     Impersonation,
     LockedHosts,
 )
-from netns.policies import DATA_PATHS, attach_labelled, wait_in_force
-from netns.probes import Prober, list_probes
-from netns.programs import (
+from netns.fixtures.policies import DATA_PATHS, attach_labelled, wait_in_force
+from netns.fixtures.probes import Prober, list_probes
+from netns.fixtures.programs import (
     TIMEOUT_S,
     build_program,
     read_words,
     skip_unless_user_can_run,
     start_as_user,
 )
-from netns.tools import (
+from netns.fixtures.tools import (
     PASSWORD,
     assert_succeeds,
     devices,

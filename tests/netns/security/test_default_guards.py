@@ -14,11 +14,11 @@ from meshnet.client import Client
 from meshnet.containers.veth import open_veth
 from meshnet.features.attach.auditor import POLL_INTERVAL_S
 from meshnet.linux.netns import get_netns_path
-from netns import tools
-from netns.attaching import AUTO
-from netns.degradation import BASIC_PROGRAMS, RejectingNft
-from netns.deployment import take_over
-from netns.forged_frames import (
+from netns.fixtures import tools
+from netns.fixtures.attaching import AUTO
+from netns.fixtures.degradation import BASIC_PROGRAMS, RejectingNft
+from netns.fixtures.deployment import take_over
+from netns.fixtures.forged_frames import (
     INTERFACE,
     LLDP_ADDRESS,
     MARKER_BYTES,
@@ -28,7 +28,7 @@ from netns.forged_frames import (
     build_udp,
     read_identity,
 )
-from netns.policies import (
+from netns.fixtures.policies import (
     DATA_PATHS,
     attach_labelled,
     find_enforcer,
@@ -39,9 +39,16 @@ from netns.policies import (
     start_kubernetes_host,
     wait_in_force,
 )
-from netns.probes import TIMEOUT_S, Probe, Prober, list_probes
-from netns.routing import FORWARDING, add_network
-from netns.tools import Capture, assert_succeeds, mac_address, raw_socket, set_sysctls, wait_until
+from netns.fixtures.probes import TIMEOUT_S, Probe, Prober, list_probes
+from netns.fixtures.routing import FORWARDING, add_network
+from netns.fixtures.tools import (
+    Capture,
+    assert_succeeds,
+    mac_address,
+    raw_socket,
+    set_sysctls,
+    wait_until,
+)
 from support.former_release import LAST_RELEASE
 from support.kubernetes_objects import make_namespace, make_node, make_pod
 from support.matrix import deep_only

@@ -49,7 +49,7 @@ from meshnet.wire.link import (
     RecordReceived,
 )
 from meshnet.wire.messages import MessageType, pack_message
-from netns.tools import (
+from netns.fixtures.tools import (
     PASSWORD,
     PORT,
     Capture,

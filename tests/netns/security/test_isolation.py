@@ -10,11 +10,11 @@ import pytest
 from meshnet.cli.lab.hosts import Underlay
 from meshnet.linux.firewall import conntrack
 from meshnet.linux.firewall.host_firewall import has_isolation
-from netns import tools
-from netns.attaching import AUTO
-from netns.forged_frames import ACK, FIN, INTERFACE, build_tcp
-from netns.policies import start_hosts
-from netns.routing import (
+from netns.fixtures import tools
+from netns.fixtures.attaching import AUTO
+from netns.fixtures.forged_frames import ACK, FIN, INTERFACE, build_tcp
+from netns.fixtures.policies import start_hosts
+from netns.fixtures.routing import (
     BRIDGE_FILTERING,
     FORWARDING,
     add_network,
@@ -24,7 +24,7 @@ from netns.routing import (
     receive_all,
     wait_for_rules,
 )
-from netns.tools import (
+from netns.fixtures.tools import (
     Capture,
     get_error_line,
     in_namespace,

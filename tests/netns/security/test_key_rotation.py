@@ -9,7 +9,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from meshnet.cli.lab.hosts import Underlay, terminate
-from netns.tools import Node, meshnet, wait_until
+from netns.fixtures.tools import Node, meshnet, wait_until
 
 OVERLAY = "10.32.0.{}"
 PINGS_AFTER_ROTATION = 150

@@ -10,8 +10,8 @@ from meshnet.ids import Endpoint, PeerName
 from meshnet.linux.fastpath.leak_filter import LeakFilter
 from meshnet.node.host.cleanup import remove_host_state
 from meshnet.ovs.stale_tunnels import remove_tunnels
-from netns.fast_path import VNI, VXLAN_PORT
-from netns.tools import in_namespace, udp_socket
+from netns.fixtures.fast_path import VNI, VXLAN_PORT
+from netns.fixtures.tools import in_namespace, udp_socket
 
 PEER = PeerName(bytes(16))
 HEADER = struct.pack(">II", 1 << 27, VNI << 8)

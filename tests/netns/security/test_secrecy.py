@@ -9,7 +9,7 @@ import pytest
 
 from meshnet.cli.lab.hosts import Namespace, Underlay
 from meshnet.cli.lab.mesh import LabMesh
-from netns.tools import (
+from netns.fixtures.tools import (
     MARKER_BYTES,
     Capture,
     kill_node,

@@ -7,8 +7,8 @@ import pytest
 
 from meshnet.cli.lab.hosts import Underlay
 from meshnet.cli.lab.mesh import LabMesh
-from netns.test_netns_secrecy import SENDERS, Sender
-from netns.tools import MARKER_BYTES, Capture, wait_until
+from netns.fixtures.tools import MARKER_BYTES, Capture, wait_until
+from netns.security.test_secrecy import SENDERS, Sender
 
 HOSTS = 5
 

@@ -6,8 +6,8 @@ import pytest
 
 from meshnet.cli.lab.hosts import Underlay
 from meshnet.wire.datagram import DatagramType
-from netns.attaching import CURRENT_RELEASE
-from netns.cabled_pair import (
+from netns.fixtures.attaching import CURRENT_RELEASE
+from netns.fixtures.cabled_pair import (
     PREFIXES,
     TIMEOUT_S,
     UNDERLAY_ADDRESS,
@@ -15,8 +15,8 @@ from netns.cabled_pair import (
     check_killed_nodes,
     get_private_address,
 )
-from netns.deployment import take_over
-from netns.tools import MARKER_BYTES, Capture, udp_socket, wait_until
+from netns.fixtures.deployment import take_over
+from netns.fixtures.tools import MARKER_BYTES, Capture, udp_socket, wait_until
 from support.matrix import deep_only
 
 PINS_COMMIT = "e6569286"

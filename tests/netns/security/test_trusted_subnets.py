@@ -7,8 +7,15 @@ import pytest
 
 from meshnet.cli.lab.hosts import UNDERLAY_IPV4, UNDERLAY_IPV6
 from meshnet.cli.lab.mesh import LabMesh
-from netns.test_netns_secrecy import SENDERS, Sender, send_udp
-from netns.tools import MARKER_BYTES, Capture, get_report, meshnet, running_mesh, wait_until
+from netns.fixtures.tools import (
+    MARKER_BYTES,
+    Capture,
+    get_report,
+    meshnet,
+    running_mesh,
+    wait_until,
+)
+from netns.security.test_secrecy import SENDERS, Sender, send_udp
 
 # With both address families trusted, the first session is already unencrypted.
 TRUST = ("--trusted-subnets", f"{UNDERLAY_IPV4},{UNDERLAY_IPV6}")

@@ -19,7 +19,7 @@ from meshnet.containers.targets import Target
 from meshnet.errors import ConfigError
 from meshnet.linux import netns, userns
 from meshnet.linux.netns import NetworkNamespace, get_netns_path
-from netns.attaching import AUTO, Site
+from netns.fixtures.attaching import AUTO, Site
 
 USER, SUBORDINATE = 54321, 200000
 AS_USER = ("setpriv", f"--reuid={USER}", f"--regid={USER}", "--clear-groups")

@@ -12,11 +12,11 @@ import pytest
 from meshnet.cli.lab.hosts import Underlay
 from meshnet.client import Client
 from meshnet.errors import ApiError
-from netns.attaching import Site
-from netns.bare_host import COMMAND
-from netns.engines import IMAGE, RuntimeHost, find_skip_reason
-from netns.services import TIMEOUT_S
-from netns.tools import wait_until
+from netns.fixtures.attaching import Site
+from netns.fixtures.bare_host import COMMAND
+from netns.fixtures.engines import IMAGE, RuntimeHost, find_skip_reason
+from netns.fixtures.services import TIMEOUT_S
+from netns.fixtures.tools import wait_until
 from support.matrix import deep_only
 
 pytestmark = [

@@ -12,8 +12,8 @@ import pytest
 from meshnet.cli.lab.hosts import Underlay
 from meshnet.client import Client
 from meshnet.wire.packets import VIP_MAC
-from netns.attaching import Site
-from netns.balancing import (
+from netns.fixtures.attaching import Site
+from netns.fixtures.balancing import (
     UdpFlow,
     create_service,
     list_addresses,
@@ -22,11 +22,11 @@ from netns.balancing import (
     start_hosts,
     wait_for_slots,
 )
-from netns.deployment import take_over
-from netns.firewalls import attach_with_published_port, connects
-from netns.policies import DATA_PATHS, post_policy, wait_for_data_path, wait_in_force
-from netns.services import TIMEOUT_S, Backend, Reply, query_tcp, query_udp
-from netns.tools import raw_socket, tcp_listener, wait_until
+from netns.fixtures.deployment import take_over
+from netns.fixtures.firewalls import attach_with_published_port, connects
+from netns.fixtures.policies import DATA_PATHS, post_policy, wait_for_data_path, wait_in_force
+from netns.fixtures.services import TIMEOUT_S, Backend, Reply, query_tcp, query_udp
+from netns.fixtures.tools import raw_socket, tcp_listener, wait_until
 from support.matrix import deep_only, sample
 from support.view_client import run_view
 

@@ -8,8 +8,8 @@ from meshnet.cli.lab.hosts import Underlay
 from meshnet.errors import ApiError
 from meshnet.features.services.balancer.flow_cleaner import MAX_OUTAGE_S
 from meshnet.node.reset import clean_up_peer
-from netns.attaching import AUTO
-from netns.balancing import (
+from netns.fixtures.attaching import AUTO
+from netns.fixtures.balancing import (
     TABLE,
     UdpFlow,
     create_service,
@@ -20,11 +20,11 @@ from netns.balancing import (
     start_hosts,
     wait_for_slots,
 )
-from netns.docker import Docker
-from netns.firewalls import set_br_netfilter
-from netns.policies import attach_labelled
-from netns.services import TIMEOUT_S, query_stream, query_tcp
-from netns.tools import in_namespace, wait_until
+from netns.fixtures.docker import Docker
+from netns.fixtures.firewalls import set_br_netfilter
+from netns.fixtures.policies import attach_labelled
+from netns.fixtures.services import TIMEOUT_S, query_stream, query_tcp
+from netns.fixtures.tools import in_namespace, wait_until
 from support.matrix import IS_DEEP, deep_only
 
 NO_MODULE = """

@@ -3,11 +3,11 @@
 import pytest
 
 from meshnet.cli.lab.hosts import Underlay
-from netns.attaching import AUTO
-from netns.balancing import create_service, start_backend
-from netns.firewalls import set_br_netfilter
-from netns.services import query_tcp, query_udp
-from netns.test_netns_policy_firewalls import apply_remedies, start_firewall
+from netns.fixtures.attaching import AUTO
+from netns.fixtures.balancing import create_service, start_backend
+from netns.fixtures.firewalls import set_br_netfilter
+from netns.fixtures.services import query_tcp, query_udp
+from netns.policy.test_firewalls import apply_remedies, start_firewall
 from support.matrix import sample
 
 

@@ -1,9 +1,9 @@
 """A restarted node keeps what the balancer's rules need, even if the feature starts slowly."""
 
-from netns.balancing import create_service, open_stream, start_backend, start_hosts
-from netns.policies import attach_labelled
-from netns.services import TIMEOUT_S, query_stream, query_tcp
-from netns.tools import wait_until
+from netns.fixtures.balancing import create_service, open_stream, start_backend, start_hosts
+from netns.fixtures.policies import attach_labelled
+from netns.fixtures.services import TIMEOUT_S, query_stream, query_tcp
+from netns.fixtures.tools import wait_until
 
 SLOW_START = """
 import asyncio

@@ -10,7 +10,7 @@ from meshnet.cli.lab.hosts import Namespace, terminate
 from meshnet.linux.firewall import nftables
 from meshnet.linux.firewall.incremental.writer import ModelWriter
 from meshnet.linux.firewall.nftables import TableId
-from netns.tools import in_namespace, wait_until
+from netns.fixtures.tools import in_namespace, wait_until
 from support.balancing import Bench, get_vip
 
 # The chain runs between the balancer's NAT and its refusals. Conntrack never confirms a dropped

@@ -6,10 +6,10 @@ import pytest
 
 from meshnet.cli.lab.hosts import Underlay
 from meshnet.errors import ApiError
-from netns.attaching import AUTO, Site
-from netns.policies import attach_labelled, post_policy
-from netns.services import TIMEOUT_S, Backend, query_tcp
-from netns.tools import tcp_listener, wait_until
+from netns.fixtures.attaching import AUTO, Site
+from netns.fixtures.policies import attach_labelled, post_policy
+from netns.fixtures.services import TIMEOUT_S, Backend, query_tcp
+from netns.fixtures.tools import tcp_listener, wait_until
 
 POLICY = '[web]\nselect = "name=web"\naccept = [{{ from = "name=client", ports = [{}] }}]\n'
 

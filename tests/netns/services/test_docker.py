@@ -6,8 +6,8 @@ import time
 
 import pytest
 
-from netns.docker_cluster import DockerCluster, wait_for_replicas
-from netns.engines import find_skip_reason
+from netns.fixtures.docker_cluster import DockerCluster, wait_for_replicas
+from netns.fixtures.engines import find_skip_reason
 from support.limits import report_measurement
 from support.matrix import deep_only
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from netns.policies import attach_labelled, post_policy, wait_in_force
-from netns.services import TIMEOUT_S, Backend
-from netns.tools import wait_until
+from netns.fixtures.policies import attach_labelled, post_policy, wait_in_force
+from netns.fixtures.services import TIMEOUT_S, Backend
+from netns.fixtures.tools import wait_until
 
 LABELS = {"meshnet.service.ports": "80:8080", "meshnet.service.check": "http:/health"}
 

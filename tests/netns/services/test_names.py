@@ -9,10 +9,10 @@ import dns.message
 import pytest
 
 from meshnet.cli.lab.hosts import terminate
-from netns.attaching import Site
-from netns.naming import Container, build_with_musl, find_skip_reason
-from netns.services import Backend, query_tcp
-from netns.tools import udp_socket, wait_until
+from netns.fixtures.attaching import Site
+from netns.fixtures.naming import Container, build_with_musl, find_skip_reason
+from netns.fixtures.services import Backend, query_tcp
+from netns.fixtures.tools import udp_socket, wait_until
 from support.view_client import run_view
 
 pytestmark = pytest.mark.skipif(bool(find_skip_reason()), reason=find_skip_reason())

@@ -11,10 +11,10 @@ import pytest
 
 from meshnet.client import Client
 from meshnet.features.attach.operations import attach
-from netns.attaching import AUTO, Site
-from netns.docker_cluster import map_concurrently
-from netns.services import TIMEOUT_S, Backend, Reply, query_stream
-from netns.tools import tcp_connection, wait_until
+from netns.fixtures.attaching import AUTO, Site
+from netns.fixtures.docker_cluster import map_concurrently
+from netns.fixtures.services import TIMEOUT_S, Backend, Reply, query_stream
+from netns.fixtures.tools import tcp_connection, wait_until
 
 pytestmark = pytest.mark.timeout(600)
 

@@ -5,8 +5,8 @@ import contextlib
 import pytest
 
 from meshnet.cli.lab.mesh import LabMesh
-from netns.paths import get_path, wait_for_path
-from netns.tools import (
+from netns.fixtures.paths import get_path, wait_for_path
+from netns.fixtures.tools import (
     assert_no_traceback,
     assert_succeeds,
     get_report,

@@ -14,8 +14,16 @@ import pytest
 from meshnet.cli.lab.hosts import Namespace
 from meshnet.linux.monitor import Changes, ChangeSocket
 from meshnet.linux.routing.rules import MARK, TABLE
-from netns.containers import BRIDGE, container
-from netns.tools import MESHNET, Node, assert_succeeds, in_namespace, meshnet, pings, wait_until
+from netns.fixtures.containers import BRIDGE, container
+from netns.fixtures.tools import (
+    MESHNET,
+    Node,
+    assert_succeeds,
+    in_namespace,
+    meshnet,
+    pings,
+    wait_until,
+)
 from support.matrix import deep_only
 
 NEAR, FAR = "10.33.0.2", "10.34.0.2"

@@ -10,10 +10,10 @@ from meshnet.aio.net.sockets import listen
 from meshnet.aio.net.udp import UdpSocket
 from meshnet.cli.lab.hosts import Namespace
 from meshnet.ids import Endpoint
-from netns.attaching import AUTO, Site
-from netns.floating import FloatingMesh, check_floating_address
-from netns.takeover import NumberedStream
-from netns.tools import Node, in_namespace, pings, wait_until, wait_until_equal
+from netns.fixtures.attaching import AUTO, Site
+from netns.fixtures.floating import FloatingMesh, check_floating_address
+from netns.fixtures.takeover import NumberedStream
+from netns.fixtures.tools import Node, in_namespace, pings, wait_until, wait_until_equal
 from support.matrix import deep_only
 
 FIRST = {4: "192.0.2.1", 6: "2001:db8::1"}

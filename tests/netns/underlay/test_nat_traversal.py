@@ -4,15 +4,15 @@ import time
 
 import pytest
 
-from netns.paths import (
+from netns.fixtures.paths import (
     NAT_PAIRS,
     explain,
     is_traversable,
     start_nat_lab,
     wait_for_path,
 )
-from netns.takeover import take_over
-from netns.tools import PingStream, Transfer, assert_no_traceback, meshnet, wait_until
+from netns.fixtures.takeover import take_over
+from netns.fixtures.tools import PingStream, Transfer, assert_no_traceback, meshnet, wait_until
 from support.limits import report_measurement
 from support.matrix import deep_only, sample
 

@@ -13,7 +13,7 @@ import pytest
 
 from meshnet.cli.lab.mesh import LabHost, LabMesh
 from meshnet.cli.lab.partitions import port_name
-from netns.tools import pings, set_sysctls, tcp_connection, tcp_listener, wait_until
+from netns.fixtures.tools import pings, set_sysctls, tcp_connection, tcp_listener, wait_until
 from support.matrix import IS_DEEP, deep_only
 
 # In descending order: a decrease is detected immediately, an increase only by periodic probes.

@@ -10,7 +10,7 @@ import pytest
 
 from meshnet.cli.lab.hosts import Namespace, Underlay
 from meshnet.cli.lab.mesh import LabHost, LabMesh
-from netns.tools import (
+from netns.fixtures.tools import (
     Node,
     PingStream,
     assert_no_traceback,

@@ -5,9 +5,9 @@ import time
 import pytest
 
 from meshnet.cli.lab.mesh import LabMesh
-from netns.paths import wait_for_path
-from netns.takeover import take_over
-from netns.tools import (
+from netns.fixtures.paths import wait_for_path
+from netns.fixtures.takeover import take_over
+from netns.fixtures.tools import (
     Capture,
     PingStream,
     Transfer,

@@ -5,8 +5,8 @@ import signal
 
 import pytest
 
-from netns.attaching import AUTO, Site
-from netns.tools import assert_succeeds, pings, wait_until
+from netns.fixtures.attaching import AUTO, Site
+from netns.fixtures.tools import assert_succeeds, pings, wait_until
 
 TIMEOUT_S = 20
 TAILSCALE = (

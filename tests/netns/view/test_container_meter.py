@@ -15,8 +15,8 @@ from meshnet.features.view.usage.container import ContainerMeter
 from meshnet.linux.containers.cgroups import CgroupLocator
 from meshnet.linux.containers.processes import ProcessTable
 from meshnet.linux.links import find_link
-from netns.cgroups import Cgroup
-from netns.tools import in_namespace, wait_until
+from netns.fixtures.cgroups import Cgroup
+from netns.fixtures.tools import in_namespace, wait_until
 
 MIB = 2**20
 SERVER = r"""use Socket; $0 = "server\xff";

@@ -7,8 +7,8 @@ from functools import partial
 import pytest
 
 from meshnet.linux.firewall import nflog
-from netns.attaching import Site
-from netns.tools import in_namespace, udp_socket
+from netns.fixtures.attaching import Site
+from netns.fixtures.tools import in_namespace, udp_socket
 
 BATCH_SIZE = 24
 BURST = 100 * BATCH_SIZE

@@ -17,8 +17,8 @@ from meshnet.cli.lab.partitions import port_name
 from meshnet.containers.labels import ContainerDescription
 from meshnet.containers.targets import Target
 from meshnet.features.attach import operations
-from netns.attaching import AUTO, Site
-from netns.tools import list_listening_sockets, wait_until
+from netns.fixtures.attaching import AUTO, Site
+from netns.fixtures.tools import list_listening_sockets, wait_until
 from support import browser
 from support.browser import expect_details, get_positions, open_page, troubles, wait_for_js
 from support.view_client import run_view

@@ -17,9 +17,9 @@ from meshnet.cli.lab.hosts import terminate
 from meshnet.client import Client
 from meshnet.features.view.series import STEP_S
 from meshnet.linux.firewall.nflog import LogSocket
-from netns.attaching import AUTO, Site
-from netns.balancing import list_addresses
-from netns.tools import (
+from netns.fixtures.attaching import AUTO, Site
+from netns.fixtures.balancing import list_addresses
+from netns.fixtures.tools import (
     in_namespace,
     list_listening_sockets,
     pings,

@@ -13,7 +13,7 @@ from meshnet.features.view.packets.filters import ACK, RST
 from meshnet.features.view.packets.rates import MAX_ONE_IN, Plan
 from meshnet.features.view.sample_sources import DATA_CAPACITY, RuleSource
 from meshnet.linux.links import find_link
-from netns.tools import in_namespace, raw_socket, wait_until_running
+from netns.fixtures.tools import in_namespace, raw_socket, wait_until_running
 from support.sampled_frames import (
     UNICAST,
     accept,

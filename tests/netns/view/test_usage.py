@@ -4,10 +4,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from netns.attaching import Site
-from netns.bare_host import COMMAND
-from netns.engines import IMAGE, RuntimeHost, find_skip_reason
-from netns.tools import wait_until, wait_until_equal
+from netns.fixtures.attaching import Site
+from netns.fixtures.bare_host import COMMAND
+from netns.fixtures.engines import IMAGE, RuntimeHost, find_skip_reason
+from netns.fixtures.tools import wait_until, wait_until_equal
 from support.matrix import deep_only
 from support.view_client import run_view
 

@@ -1,6 +1,6 @@
 """Invalid options are rejected with a one-line error that names the offending value.
 
-netns/test_netns_refusals.py checks the process's behaviour once for each kind of error.
+netns/node/test_refusals.py checks the process's behaviour once for each kind of error.
 """
 
 import pytest

@@ -1,0 +1,1 @@
+"""Attaching containers: `meshnet attach`, the plugins, the Docker driver and Compose."""

@@ -1,0 +1,1 @@
+"""Frame forwarding: the TAP device, the bridge, the workers and the kernel's fast paths."""

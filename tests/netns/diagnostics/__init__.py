@@ -1,0 +1,1 @@
+"""`meshnet diagnose`, bug reports and the Grafana dashboard."""

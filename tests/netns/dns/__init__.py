@@ -1,0 +1,1 @@
+"""The mesh's DNS service, as containers and hosts use it."""

@@ -1,0 +1,1 @@
+"""The node's nftables tables, and its coexistence with the host's firewall."""

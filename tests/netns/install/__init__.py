@@ -1,0 +1,1 @@
+"""Packages, installation, upgrades, migrations and removal."""

@@ -1,0 +1,1 @@
+"""The allocation of overlay addresses, and their conflicts."""

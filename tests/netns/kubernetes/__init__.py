@@ -1,0 +1,1 @@
+"""The host side of the Kubernetes add-on, without a cluster."""

@@ -1,0 +1,1 @@
+"""`meshnet lab`, and the benchmarks that build their hosts with it."""

@@ -1,0 +1,1 @@
+"""Programs that use the library on a real kernel, including the examples."""

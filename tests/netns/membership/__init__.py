@@ -1,0 +1,1 @@
+"""Hosts that join, fail, return and leave, in open and locked meshes."""

@@ -1,0 +1,1 @@
+"""The node's lifecycle and commands, and hosts that lack a resource."""

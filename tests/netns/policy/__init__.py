@@ -1,0 +1,1 @@
+"""Network policy, judged by real packets."""

@@ -1,0 +1,1 @@
+"""Subnet routes, through gateways into other networks."""

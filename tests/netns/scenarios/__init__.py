@@ -1,0 +1,1 @@
+"""Scenarios that combine many features, or that test each of them in turn."""

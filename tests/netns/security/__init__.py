@@ -1,0 +1,1 @@
+"""Encryption, isolation, and the defences against spoofing and local users."""

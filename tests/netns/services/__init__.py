@@ -1,0 +1,1 @@
+"""Services: their load balancer, backends, health checks and names."""

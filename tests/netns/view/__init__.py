@@ -1,0 +1,1 @@
+"""The live view: its sampling, its resource usage figures and its page."""
