@@ -15,8 +15,11 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
+# The benchmarks use the helpers in tests/support.
+sys.path.insert(1, str(Path(__file__).parents[1] / "tests"))
+
 from meshnet.cli.lab.hosts import LabError, check_tools
-from processes import measure_cpu_utilisation
+from support.processes import measure_cpu_utilisation
 from tunnels import chart, gates, table
 from tunnels.catalogue import TUNNELS, build
 from tunnels.command import CommandTunnel
@@ -35,7 +38,7 @@ from tunnels.rows import (
 )
 from tunnels.tunnel import Tunnel
 
-RESULTS = Path(__file__).with_name("tunnels.json")
+RESULTS = Path(__file__).parent / "results/tunnels.json"
 _ROWS_HELP = (
     f"{FAN_OUT}, or one of {' '.join(TRAFFIC)} with an optional suffix: -{' -'.join(CONDITIONS)}"
 )

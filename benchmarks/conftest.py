@@ -1,7 +1,6 @@
 """Selects the quick benchmarks, and reports throughput, printed results and missed targets."""
 
 from collections import defaultdict
-from pathlib import Path
 
 import pytest
 
@@ -12,7 +11,7 @@ add_unpacked_to_environment()
 
 
 def pytest_addoption(parser):
-    parser.addoption("--turns", type=int, help="the turns of each system in test_library.py")
+    parser.addoption("--turns", type=int, help="each system's turns in library/test_comparison.py")
 
 
 def pytest_collection_modifyitems(session, config, items):
@@ -47,7 +46,7 @@ def pytest_benchmark_group_stats(benchmarks, group_by):
         return None
     groups = defaultdict(list)
     for row in benchmarks:
-        group = Path(row["fullname"].partition("::")[0]).name
+        group = row["fullname"].partition("::")[0].removeprefix("benchmarks/")
         if size_bytes := row["extra_info"].get("bytes_per_round"):
             # pytest-benchmark has no custom columns, so the rate becomes part of the first one.
             group = "throughput"
@@ -59,6 +58,8 @@ def pytest_benchmark_group_stats(benchmarks, group_by):
 def pytest_terminal_summary(terminalreporter):
     """Show the results that the benchmarks printed, which pytest captures without ``-s``."""
     reports = [*terminalreporter.getreports("passed"), *terminalreporter.getreports("xfailed")]
+    # A test suite loads this file too, for selftests/.
+    reports = [report for report in reports if report.nodeid.startswith("benchmarks/")]
     if lines := [line for report in reports for line in report.capstdout.splitlines() if line]:
         terminalreporter.section("printed results")
         terminalreporter.line("\n".join(lines))

@@ -20,11 +20,14 @@ from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
-from scale import alarms, chart, gates, real
-from scale.shared_work import shared_work
-from scale.simulate import DEFAULT_DEGREE, Options, OutOfTimeError, Simulation
+# The benchmarks use the helpers in tests/support.
+sys.path.insert(1, str(Path(__file__).parents[1] / "tests"))
 
-RESULTS = Path(__file__).with_name("control-plane.json")
+from scale import alarms, chart, gates, real
+from scale.simulate import DEFAULT_DEGREE, Options, OutOfTimeError, Simulation
+from support.shared_work import shared_work
+
+RESULTS = Path(__file__).parent / "results/control-plane.json"
 PHASES = ("form", "fill", "idle", "disseminate", "partition", "restart", "die")
 FORM_ALTERNATIVES = ("rush", "resume", "stand")
 _INTERRUPTED = 130

@@ -14,6 +14,9 @@ import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+# The benchmarks use the helpers in tests/support.
+sys.path.insert(1, str(Path(__file__).parents[1] / "tests"))
+
 from compare import build_assignment_parser, build_int_parser, warn_if_busy
 from meshnet.cli.lab.hosts import LabError, check_tools
 from overlays.flannel import Flannel

@@ -1,7 +1,6 @@
-"""Shared by all tiers: unpacked programs, garbage collection, selection and outcomes."""
+"""Shared by all tiers: unpacked programs, garbage collection and the selection of tests."""
 
 import gc
-import json
 import os
 import signal
 from collections.abc import Generator, Iterator
@@ -68,7 +67,6 @@ def pytest_cmdline_main(config: pytest.Config) -> Generator[None, object, object
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--essential", action="store_true", help="run what essential.toml lists")
-    parser.addoption("--outcomes", type=Path, help="write the tests' outcomes for tests/runner")
 
 
 def pytest_pycollect_makemodule(module_path: Path) -> None:
@@ -93,17 +91,3 @@ def pytest_collection_modifyitems(
         omitted = {item for item in items if is_deep_only(item) or is_search_only(item)}
     config.hook.pytest_deselected(items=list(omitted))
     items[:] = [item for item in items if item not in omitted]
-
-
-def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    if (path := terminalreporter.config.getoption("outcomes", None)) is None:
-        return
-    stats = terminalreporter.stats
-    skips = [each.longrepr[2].removeprefix("Skipped: ") for each in stats.get("skipped", ())]
-    outcomes = {
-        "passed": len(stats.get("passed", ())),
-        "failed": [each.nodeid for each in stats.get("failed", ())],
-        "errors": [each.nodeid for each in stats.get("error", ())],
-        "skips": skips + [each.wasxfail for each in stats.get("xfailed", ())],
-    }
-    path.write_text(json.dumps(outcomes))

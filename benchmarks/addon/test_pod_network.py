@@ -13,7 +13,7 @@ from netns.fixtures.attaching import Site
 from netns.fixtures.pods import PodPlugin, start_node
 from netns.fixtures.routing import get_ruleset
 from netns.fixtures.tools import devices, find_skip_reason, in_namespace, wait_until
-from processes import cpu_with_children_s
+from support.processes import cpu_with_children_s
 
 pytestmark = [
     pytest.mark.long,

@@ -15,18 +15,8 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from synthetic_hosts import (
-    FEEDER_ADDRESS,
-    PASSWORD,
-    RANGE,
-    SyntheticHosts,
-    get_address,
-    read_cpu_s,
-    serve_hosts,
-    wait_until_idle,
-)
-from test_kubernetes_watch import NAMESPACES, REPLICAS, build_entry, build_pod, locate_pod
 
+from addon.test_watch import NAMESPACES, REPLICAS, build_entry, build_pod, locate_pod
 from kubernetes.policies import build_policy
 from meshnet.cli.lab.hosts import Underlay
 from meshnet.client import Client
@@ -38,10 +28,20 @@ from meshnet.features.kubernetes.membership.tracker import Member, pack_member
 from meshnet.ids import KUBERNETES_MEMBERS
 from netns.fixtures.attaching import Site
 from netns.fixtures.tools import assert_no_traceback, find_skip_reason, in_namespace
-from processes import anonymous_mib, list_process_tree
+from scale.synthetic_hosts import (
+    FEEDER_ADDRESS,
+    PASSWORD,
+    RANGE,
+    SyntheticHosts,
+    get_address,
+    read_cpu_s,
+    serve_hosts,
+    wait_until_idle,
+)
 from support.kubernetes_api import MockApiServer
 from support.kubernetes_hosts import write_secret
 from support.kubernetes_objects import make_namespace, make_node
+from support.processes import anonymous_mib, list_process_tree
 from targets import check_target
 
 pytestmark = [

@@ -11,7 +11,7 @@ from meshnet.containers.plugin_common import attach_interface, detach_ports
 from meshnet.linux.netns import get_netns_path
 from netns.fixtures.attaching import AUTO, Site
 from netns.fixtures.tools import find_skip_reason, in_namespace
-from processes import cpu_with_children_s
+from support.processes import cpu_with_children_s
 
 pytestmark = [
     pytest.mark.long,

@@ -16,7 +16,7 @@ from meshnet.features.endpoints.endpoints import Endpoints
 from meshnet.features.ipam import OWNERS_JOURNAL
 from netns.fixtures.attaching import AUTO, Box, Host, Site
 from netns.fixtures.tools import NODE, find_skip_reason, in_namespace, node_arguments, wait_until
-from processes import rss_mib
+from support.processes import rss_mib
 
 pytestmark = [
     pytest.mark.long,

@@ -24,7 +24,7 @@ from netns.fixtures.fast_path import VXLAN_PORT, get_paths
 from netns.fixtures.takeover import TIMEOUT_S, wait_renegotiated
 from netns.fixtures.tools import assert_succeeds, get_report, wait_until
 from support.guests import SHARE_VARIABLE
-from support.tree import PACKAGE
+from support.tree import PACKAGE, ROOT
 from targets import check_target
 from tunnels.kernel import Veth
 from tunnels.meshnet_node import MeshnetNode
@@ -76,8 +76,8 @@ def run_measurement(machine: Machine, *arguments: str) -> Any:
     if reason := machine.find_skip_reason():
         pytest.skip(reason)
     compileall.compile_dir(PACKAGE, quiet=1)
-    root = PACKAGE.parent
-    command = ["env", f"PYTHONPATH={root}:{root}/tests", sys.executable, __file__, *arguments]
+    search_path = f"{ROOT}:{ROOT}/tests:{ROOT}/benchmarks"
+    command = ["env", f"PYTHONPATH={search_path}", sys.executable, __file__, *arguments]
     with run_in_guest(command, machine, preloaded=PACKAGE.rglob("*.py*")) as guest:
         guest.process.wait()
         assert guest.read_status() == 0, guest.read_last_lines()

@@ -30,7 +30,7 @@ from meshnet.ports import Flow, FlowDiff
 from netns.fixtures.containers import container
 from netns.fixtures.fast_path import VNI, VXLAN_PORT, start_private_switch
 from netns.fixtures.tools import in_namespace, pings
-from processes import cpu_s
+from support.processes import cpu_s
 from support.samples import mac
 from targets import check_target
 

@@ -1,7 +1,8 @@
 """Compares a 200 Mb/s multicast stream with the same stream by unicast.
 
 A container sends the stream, and its neighbour sends multicast heartbeats meanwhile. Run with
-`pytest benchmarks/test_multicast.py -s`, as root. Figures are medians of interleaved rounds.
+`pytest benchmarks/data_path/test_multicast.py -s`, as root.
+Figures are medians of interleaved rounds.
 """
 
 import contextlib
@@ -22,7 +23,7 @@ from netns.fixtures.multicast import (
     wait_for_peers,
 )
 from netns.fixtures.tools import get_drops, udp_socket
-from processes import cpu_with_children_s, list_process_tree
+from support.processes import cpu_with_children_s, list_process_tree
 
 pytestmark = pytest.mark.long
 

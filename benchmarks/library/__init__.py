@@ -1,1 +1,1 @@
-"""The clients, processes and workloads of test_library.py."""
+"""Benchmarks of the library, and the clients and workloads that compare it with other systems."""

@@ -10,9 +10,9 @@ import statistics
 import subprocess
 import sys
 
-import far_peer
 import pytest
 
+from library import far_peer
 from meshnet.cli.lab.hosts import Underlay
 from meshnet.cli.lab.impairments import Impairments
 from support.former_release import FIFTH_RELEASE, environment_of, environment_of_release

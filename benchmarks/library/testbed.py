@@ -13,7 +13,7 @@ import time
 from pathlib import Path
 from typing import NamedTuple
 
-import processes
+from support import processes
 from support.engines import find_unpacked
 
 _IDLE_WINDOW_S = 0.05

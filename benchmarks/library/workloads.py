@@ -6,8 +6,8 @@ The results map a step and a metric (``wall``, ``cpu`` or ``bytes``) to a value 
 import itertools
 import shutil
 
-import processes
 from library.testbed import PYCRDT
+from support import processes
 
 PUTS = 500
 

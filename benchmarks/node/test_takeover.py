@@ -14,9 +14,9 @@ import pytest
 from meshnet.cli.lab.mesh import LabMesh
 from netns.fixtures.takeover import TIMEOUT_S, NumberedStream, take_over
 from netns.fixtures.tools import find_skip_reason, pings, wait_until
+from support.ovs_probe import has_datapath
 from support.prerequisites import has_esp
 from targets import check_target
-from tunnels.ovs_probe import has_datapath
 
 pytestmark = [
     pytest.mark.long,

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from overlays import flood
 from overlays.testbed import CLIENT, HTTP_PORT, LOCAL, STREAM_PORT, Container, Testbed
-from processes import is_listening, read_io_counters
+from support.processes import is_listening, read_io_counters
 from tunnels.traffic import Metrics
 from tunnels.workloads import write_nginx_configuration
 

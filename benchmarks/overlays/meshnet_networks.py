@@ -19,7 +19,7 @@ from overlays.testbed import (
     Testbed,
     Traffic,
 )
-from processes import read_packet_counts
+from support.processes import read_packet_counts
 from tunnels.meshnet_node import THIS_CHECKOUT, UNENCRYPTED, MeshnetNode, fetch_report
 from tunnels.site import Site
 from tunnels.tunnel import InvalidMeasurementError

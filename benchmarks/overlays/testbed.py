@@ -3,7 +3,7 @@
 from typing import NamedTuple, Protocol
 
 from meshnet.cli.lab.hosts import UNDERLAY_IPV4, Namespace
-from processes import read_packet_counts
+from support.processes import read_packet_counts
 from tunnels.site import Condition, Host, Site
 
 CLIENT, LOCAL, REMOTE = "client", "local", "remote"

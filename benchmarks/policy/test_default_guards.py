@@ -10,7 +10,6 @@ import statistics
 import time
 
 import pytest
-from test_policy import build_endpoint_facts
 
 from meshnet.features.policy import Fact, messages
 from meshnet.features.policy.messages import Reset, SettingsFact, Status
@@ -24,10 +23,11 @@ from netns.fixtures.tools import (
     tcp_listener,
     udp_socket,
 )
-from processes import cpu_with_children_s, rss_mib
+from policy.test_enforcement import build_endpoint_facts
 from support.flow_cache import CACHE_OFF
 from support.former_release import LAST_RELEASE
 from support.networkpolicy.overlay import PEERS
+from support.processes import cpu_with_children_s, rss_mib
 
 pytestmark = [
     pytest.mark.long,

@@ -12,8 +12,8 @@ from collections import defaultdict
 from ipaddress import ip_address
 
 import pytest
-from test_kubernetes_watch import NAMESPACES, NODES, PODS, REPLICAS, build_entry, build_pod
 
+from addon.test_watch import NAMESPACES, NODES, PODS, REPLICAS, build_entry, build_pod
 from meshnet.cli.lab.hosts import terminate
 from meshnet.features.endpoints import Entry
 from meshnet.features.kubernetes.api.records import parse_pod
@@ -27,9 +27,9 @@ from netns.fixtures.firewalls import set_br_netfilter
 from netns.fixtures.policies import attach_labelled, post_policy, start_hosts, wait_in_force
 from netns.fixtures.probes import TIMEOUT_S, Probe, Prober
 from netns.fixtures.tools import find_skip_reason, in_namespace, list_listening_sockets, wait_until
-from processes import cpu_with_children_s, rss_mib
 from support.networkpolicy.cases import ingress
 from support.networkpolicy.overlay import PEERS, pack_slot
+from support.processes import cpu_with_children_s, rss_mib
 
 pytestmark = [
     pytest.mark.long,

@@ -5,12 +5,12 @@ import time
 
 import dns.message
 import pytest
-from test_name_service import measure_query_rate, needs_lab, start_hosts_with_names
 
 from netns.fixtures.attaching import AUTO, Site
 from netns.fixtures.outside import PORT, UPSTREAM, Outside, connects
 from netns.fixtures.policies import attach_labelled, post_policy
 from netns.fixtures.tools import udp_socket
+from services.test_dns import measure_query_rate, needs_lab, start_hosts_with_names
 from targets import check_target
 
 pytestmark = [pytest.mark.long, needs_lab]

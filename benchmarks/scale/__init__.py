@@ -1,1 +1,1 @@
-"""The components of `control_plane.py`: simulated meshes, real meshes, gates and charts."""
+"""Benchmarks of large meshes, and the components of `control_plane.py`."""

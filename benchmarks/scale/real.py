@@ -17,8 +17,8 @@ from typing import Any
 
 from meshnet.cli.lab.mesh import LabHost, LabMesh
 from meshnet.client import Client
-from processes import cpu_s, is_listening, rss_mib, sent_bytes
 from scale import formation_probe
+from support.processes import cpu_s, is_listening, rss_mib, sent_bytes
 
 SCENARIOS = ("mesh", "loss", "death", "relay")
 # One rekey interval, so that every session's rekey is included.

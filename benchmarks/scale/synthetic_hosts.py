@@ -27,7 +27,7 @@ from meshnet.features.ipam.owner_map import OwnerMap
 from meshnet.features.ipam.range_map import OwnerRecord, RangeMap
 from meshnet.ids import ChannelId, Endpoint, PeerName
 from meshnet.wire.identity import Identity
-from processes import cpu_s, list_process_tree
+from support.processes import cpu_s, list_process_tree
 
 PASSWORD = "a password of sufficient length"
 RANGE = ipaddress.ip_network("10.32.0.0/12")

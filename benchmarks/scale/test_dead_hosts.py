@@ -36,7 +36,7 @@ from meshnet.features.ipam.range_map import OwnerRecord, RangeMap
 from meshnet.ids import ChannelId, Endpoint, PeerName
 from meshnet.wire.identity import Identity
 from netns.fixtures.tools import assert_no_traceback, find_skip_reason, in_namespace
-from processes import cpu_s, list_process_tree, rss_mib
+from support.processes import cpu_s, list_process_tree, rss_mib
 from targets import check_target
 
 pytestmark = [

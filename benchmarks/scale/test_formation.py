@@ -20,9 +20,9 @@ import pytest
 
 from meshnet.cli.lab.hosts import Underlay
 from meshnet.errors import CloseCode
-from processes import cpu_with_children_s
 from scale import address_probe
 from support.former_release import FOURTH_RELEASE, environment_of, environment_of_release
+from support.processes import cpu_with_children_s
 from support.tree import ROOT
 from targets import check_target
 

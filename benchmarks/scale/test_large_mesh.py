@@ -10,7 +10,11 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from synthetic_hosts import (
+
+from meshnet.features.endpoints import Entry
+from netns.fixtures.attaching import AUTO, Host, Site
+from netns.fixtures.tools import find_skip_reason, in_namespace
+from scale.synthetic_hosts import (
     FEEDER_ADDRESS,
     PASSWORD,
     SyntheticHosts,
@@ -19,12 +23,8 @@ from synthetic_hosts import (
     serve_hosts,
     wait_until_idle,
 )
-
-from meshnet.features.endpoints import Entry
-from netns.fixtures.attaching import AUTO, Host, Site
-from netns.fixtures.tools import find_skip_reason, in_namespace
-from processes import anonymous_mib
 from support.former_release import LAST_RELEASE, environment_of_release
+from support.processes import anonymous_mib
 from targets import check_target
 
 pytestmark = [

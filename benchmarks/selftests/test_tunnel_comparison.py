@@ -204,7 +204,7 @@ def test_results_without_round_numbers_yield_the_ratio_of_medians(results: Resul
 
 
 def test_recorded_results_can_be_rendered_and_checked() -> None:
-    recorded = Results(ROOT / "benchmarks/tunnels.json")
+    recorded = Results(ROOT / "benchmarks/results/tunnels.json")
     assert f"(x {NEWEST_NEBULA})" in table.render(recorded, ROWS, NEWEST_NEBULA)
     assert len(gates.check(recorded)[0].splitlines()) == len(GATES)
 

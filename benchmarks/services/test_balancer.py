@@ -1,7 +1,7 @@
 """Benchmarks services: loading and changing the rules, request rates, and propagation.
 
 Run with `pytest -s` after `tools/engines.sh bench`. Each figure is the median of at least five
-rounds, and is printed before its limit is checked. test_time_limits.py has the failover times.
+rounds, and is printed before its limit is checked. node/test_time_limits.py has the failover times.
 """
 
 import contextlib
@@ -13,7 +13,6 @@ from collections import defaultdict
 from ipaddress import ip_address, ip_interface
 
 import pytest
-from test_policy import report_ms
 
 from meshnet.cli.lab.hosts import terminate
 from meshnet.features.endpoints import Entry, Membership, Slot
@@ -28,6 +27,7 @@ from netns.fixtures.firewalls import set_br_netfilter
 from netns.fixtures.policies import attach_labelled, start_hosts
 from netns.fixtures.probes import TIMEOUT_S
 from netns.fixtures.tools import find_skip_reason, in_namespace, list_listening_sockets, wait_until
+from policy.test_enforcement import report_ms
 
 pytestmark = [
     pytest.mark.long,

@@ -5,7 +5,7 @@ import subprocess
 from collections.abc import Iterator
 
 from meshnet.cli.lab.hosts import LabError
-from processes import cpu_s, is_listening, list_process_tree
+from support.processes import cpu_s, is_listening, list_process_tree
 from tunnels.site import Host, Site
 
 # A command that overruns by more than this indicates a broken tunnel, not a slow one.

@@ -1,7 +1,7 @@
 """Unencrypted baselines: the bare underlay, kernel VXLAN, and Open vSwitch with static flows."""
 
 from meshnet.cli.lab.hosts import OPEN_VSWITCH, LabError, check_tools
-from tunnels.ovs_probe import has_datapath
+from support.ovs_probe import has_datapath
 from tunnels.site import Condition, Site
 
 UNENCRYPTED = "none"

@@ -16,7 +16,7 @@ from meshnet.cli.lab.hosts import OPEN_VSWITCH, LabError, Namespace, check_tools
 from meshnet.client import Client
 from meshnet.errors import ApiError
 from meshnet.report import ConnectionReport, Report
-from tunnels.ovs_probe import has_datapath
+from support.ovs_probe import has_datapath
 from tunnels.programs import run_program
 from tunnels.site import Condition, Host, Site
 from tunnels.tunnel import InvalidMeasurementError

@@ -1,19 +1,17 @@
 """Locates and runs other programs, from PATH, `.venv/engines` or a custom build."""
 
 import os
-import runpy
 import subprocess
 import sys
 from pathlib import Path
 
 from meshnet.cli.lab.hosts import LabError
+from support.engines import add_unpacked_to_environment
 
 
 def add_engines_to_environment() -> None:
     """Make the programs that tools/engines.sh unpacks, and PostgreSQL's, available on the PATH."""
-    # A standalone script has no import path to the tests' helpers.
-    helpers = runpy.run_path(str(Path(__file__).parents[2] / "tests/support/engines.py"))
-    helpers["add_unpacked_to_environment"]()
+    add_unpacked_to_environment()
     # Debian keeps the server's programs in a directory per major version, outside the PATH.
     for root in (Path("/"), Path(sys.prefix) / "engines"):
         for initdb in root.glob("usr/lib/postgresql/*/bin/initdb"):

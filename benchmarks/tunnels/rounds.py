@@ -13,7 +13,7 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 
 from meshnet.cli.lab.hosts import LabError
-from processes import cpu_s
+from support.processes import cpu_s
 from tunnels.commands import list_tunnel_processes
 from tunnels.results import Results
 from tunnels.rows import ROWS

@@ -11,7 +11,7 @@ import subprocess
 import sys
 
 from meshnet.cli.lab.hosts import LabError
-from processes import rss_mib
+from support.processes import rss_mib
 from tunnels import datagrams
 from tunnels.commands import (
     CpuMeter,

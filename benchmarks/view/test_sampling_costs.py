@@ -1,7 +1,7 @@
 """Measures the live view's CPU cost and sampling accuracy; run with `pytest -s`.
 
 A flood of failing connections may take 1 % of a core, 2 % while watched, and 5 MiB.
-test_usage_costs.py has the host with 100 containers.
+view/test_usage_costs.py has the host with 100 containers.
 """
 
 import asyncio

@@ -4,8 +4,8 @@ import time
 
 from kubernetes.addon import DEFAULT_NODES
 from kubernetes.workloads import wait_for_response
-from processes import anonymous_mib, list_process_tree
 from support.matrix import deep_only
+from support.processes import anonymous_mib, list_process_tree
 
 MAX_ANONYMOUS_MIB = 80
 # Each periodic task of the node runs within this time.

@@ -18,12 +18,12 @@ from fuzz.harness import load
 from meshnet.client import Client
 from meshnet.errors import ApiError
 from netns.fixtures.tools import get_error_line, wait_until
-from processes import rss_mib
 from support.cli import run_cli
 from support.matrix import deep_only
 from support.mutations import mutate
 from support.names import free_port
 from support.node_process import get, node
+from support.processes import rss_mib
 
 
 @contextlib.contextmanager

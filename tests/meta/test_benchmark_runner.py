@@ -1,5 +1,9 @@
-"""`pytest benchmarks/` omits the long benchmarks, shows throughput, and reports missed targets."""
+"""`pytest benchmarks/` omits the long benchmarks, shows throughput, and reports missed targets.
 
+The benchmarks import the tests' helpers, and the tests import nothing from the benchmarks.
+"""
+
+import ast
 import os
 import re
 import shutil
@@ -8,7 +12,7 @@ import sys
 
 import pytest
 
-from support.tree import ROOT
+from support.tree import ROOT, relative, sources
 
 BENCHMARKS = """
 import pytest
@@ -69,3 +73,27 @@ def test_full_run_fails_on_a_missed_target(run, selection):
     result = run(*selection, "--runxfail")
     assert result.returncode == 1
     assert "1 failed, 3 passed" in result.stdout
+
+
+def list_imported_packages(source):
+    """Yield the top-level name of each module that the source imports."""
+    for node in ast.walk(ast.parse(source)):
+        if isinstance(node, ast.Import):
+            yield from (alias.name.partition(".")[0] for alias in node.names)
+        elif isinstance(node, ast.ImportFrom) and not node.level:
+            yield node.module.partition(".")[0]
+
+
+def test_tests_import_nothing_from_the_benchmarks():
+    directory = ROOT / "benchmarks"
+    names = {path.relative_to(directory).with_suffix("").parts[0] for path in sources("benchmarks")}
+    names.add(directory.name)
+    # Parsing every file would take seconds.
+    candidate = re.compile(rf"(?:from|import) (?:{'|'.join(names)})\b")
+    texts = {relative(path): path.read_text(encoding="utf-8") for path in sources("tests")}
+    importers = [
+        name
+        for name, text in texts.items()
+        if candidate.search(text) and names.intersection(list_imported_packages(text))
+    ]
+    assert importers == [], "move the shared code to tests/support, or the test to benchmarks/"

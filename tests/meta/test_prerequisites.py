@@ -11,11 +11,11 @@ from support.tree import ROOT
 
 @pytest.mark.parametrize(
     "path",
-    ["tests/support/prerequisites.py", "tests/support/tree.py", "benchmarks/tunnels/ovs_probe.py"],
+    ["tests/support/prerequisites.py", "tests/support/tree.py", "tests/support/ovs_probe.py"],
 )
 def test_probes_import_no_code_of_the_product(path):
     source = (ROOT / path).read_text(encoding="utf-8")
-    imported = re.findall(r"(?:from|import) ((?:meshnet|support|netns|tunnels)\b[\w.]*)", source)
+    imported = re.findall(r"(?:from|import) ((?:meshnet|support|netns)\b[\w.]*)", source)
     assert set(imported) <= {"support.tree"}
 
 

@@ -42,7 +42,7 @@ def collect(*arguments, **variables):
         text=True,
     )
     assert done.returncode == 0, done.stdout + done.stderr
-    return set(re.findall(r"^tests/\S+::.*", done.stdout, re.M))
+    return set(re.findall(r"^(?:tests|benchmarks)/\S+::.*", done.stdout, re.M))
 
 
 def list_files(node_ids):
@@ -68,6 +68,14 @@ def test_system_suite_needs_only_its_own_set_ups(suites):
 def test_each_file_belongs_to_deep_or_to_search(suites):
     deep = [part for part in suites["deep"] if "DEEP=1" in part.command]
     assert list_omitted(TEST_FILES, deep + suites["search"]) == []
+
+
+@pytest.mark.slow
+def test_deep_runs_each_selftest_of_the_benchmarks(suites):
+    paths = [path for part in suites["deep"] for path in part.paths if "selftests" in path]
+    selected = set().union(*(collect(path, **DEEP_VARIABLES) for path in paths))
+    assert selected
+    assert selected == collect("benchmarks/selftests", "-m", "long or not long")
 
 
 @pytest.mark.slow

@@ -36,8 +36,8 @@ class Job:
         command = part.command
         if part.paths:
             options = "--color=no", "--durations=0", "--durations-min=2"
-            words = *options, f"--outcomes={self._outcomes}", *part.paths
-            command = f"exec env {command} {shlex.join(words)}"
+            options += "-p", "runner.outcomes", f"--outcomes={self._outcomes}"
+            command = f"exec env {command} {shlex.join([*options, *part.paths])}"
         self._started = time.monotonic()
         with log.open("wb") as output:
             # SIGINT makes pytest remove its namespaces and guests, also if the runner is killed.

@@ -21,6 +21,11 @@ _UNDIVIDED_TIERS = ("vectors", "meta", "unit", "fuzz", "portable")
 _TIERS_WITH_CHEAP_SLOW_TESTS = ("unit", "property", "fuzz", "loopback")
 # Only `make search` runs tests of these files. Remove a file when a seed has found a fault in it.
 _SEARCH_ONLY_PARTS = ("netns/policy/churn", "netns/scenarios/soak")
+# These parts also run the tests of the benchmarks' code. A directory omits its `long` tests.
+_BENCHMARK_SELFTESTS = {
+    "unit": ("benchmarks/selftests",),
+    "netns/lab/benchmarks": ("benchmarks/selftests/test_validation.py",),
+}
 
 _LINTERS = {
     "mypy": ".venv/bin/mypy",
@@ -99,7 +104,7 @@ def build_part(
     variables: dict[str, str] | None = None,
 ) -> Part:
     """Return a part that runs pytest."""
-    paths = tuple(map(str, paths))
+    paths = (*map(str, paths), *_BENCHMARK_SELFTESTS.get(name, ()))
     words = [f"{key}={value}" for key, value in (variables or {}).items()]
     words += ".venv/bin/pytest", options
     has_deadlines = Path(paths[0]).parts[1] not in _TIERS_WITHOUT_DEADLINES

@@ -8,8 +8,8 @@ import gc
 import pytest
 
 from meshnet.testing.sim.scenario import Scenario
-from scale.shared_work import shared_work
 from support.matrix import seeds
+from support.shared_work import shared_work
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 

@@ -1,4 +1,4 @@
-"""Hands the measurements of tests marked ``timed`` to benchmarks/test_time_limits.py.
+"""Hands the measurements of tests marked ``timed`` to benchmarks/node/test_time_limits.py.
 
 A busy machine can delay any single run, so a test asserts only the behaviour. The benchmark repeats
 the test, and holds the median of each measurement to its limit.

@@ -1,4 +1,4 @@
-"""The tunnel benchmark measures, rejects mislabelled results, and cleans up after itself."""
+"""The scripts that compare tunnels and container networks measure, and clean up afterwards."""
 
 import json
 import os
@@ -13,13 +13,8 @@ from xml.etree import ElementTree
 import pytest
 
 from netns.fixtures.tools import marked_processes, wait_until
-from overlays.meshnet_networks import MeshnetContainers
-from overlays.testbed import REMOTE, Testbed, Traffic
 from support.matrix import deep_only
 from support.tree import ROOT
-from tunnels.meshnet_node import MeshnetNode
-from tunnels.site import Condition, Site
-from tunnels.tunnel import InvalidMeasurementError
 
 # A stand-in for a tunnel. Adding the address needs no process, but the command must keep running.
 COMMAND = 'ip addr add "$INNER" dev eth0 && exec sleep infinity'
@@ -137,21 +132,6 @@ def test_interrupted_benchmark_leaves_nothing_behind(scratch: Path, number: sign
     wait_until(lambda: not [*scratch.glob("*lab-*")], 10, "the lab directory is removed")
 
 
-@pytest.mark.parametrize(
-    ("tunnel", "reason"),
-    [
-        (MeshnetNode(options={"--trusted-subnets": "192.0.2.0/24"}), "not (sealed|encrypted)"),
-        (MeshnetNode(cipher="ROT13"), "ROT13"),
-    ],
-    ids=["unencrypted", "wrong cipher"],
-)
-def test_mislabelled_measurement_is_rejected(tunnel: MeshnetNode, reason: str) -> None:
-    with Site(Condition()) as site:
-        tunnel.start(site)
-        with pytest.raises(InvalidMeasurementError, match=reason):
-            tunnel.get_cipher(site)
-
-
 def test_flannel_replica_forwards_between_hosts_and_on_one_host(scratch: Path) -> None:
     options = ("--rounds", "2", "--only", "flannel", "--rows", "tcp1", "tcp1-local")
     run = compare(scratch, *options, script="kernel_path.py")
@@ -159,20 +139,3 @@ def test_flannel_replica_forwards_between_hosts_and_on_one_host(scratch: Path) -
     assert run.returncode == 0, errors
     results = json.loads((scratch / "results.json").read_text())
     assert [len(row["tunnels"]["flannel"]["rounds"]) for row in results.values()] == [2, 2], results
-
-
-@deep_only
-def test_containers_without_a_policy_are_rejected() -> None:
-    network = MeshnetContainers("meshnet", ROOT, {})
-
-    def is_rejected() -> bool:
-        with pytest.raises(InvalidMeasurementError) as raised:
-            network.validate(testbed, Traffic(REMOTE, True), counters)
-        return "policy" in str(raised.value)
-
-    with Testbed() as testbed:
-        network.deploy(testbed)
-        counters = dict.fromkeys(network.read_counters(testbed), 0) | {"client": 100}
-        assert not is_rejected()  # The client's packets have taken no known path.
-        network.run_command(testbed.hosts[0], "policy", "rm", *testbed.containers)
-        wait_until(is_rejected, 15, "the rejection")

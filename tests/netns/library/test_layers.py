@@ -17,8 +17,8 @@ from meshnet.cli.lab.hosts import Namespace, Underlay
 from netns.fixtures.fast_path import start_private_switch
 from netns.fixtures.tools import PASSWORD, devices, pings, wait_until
 from support.examples import EXAMPLES, get_docstring_program
+from support.ovs_probe import has_datapath
 from support.pages import page, python_blocks, section
-from tunnels.ovs_probe import has_datapath
 
 PROLOGUE = """
 import asyncio, os, pytest

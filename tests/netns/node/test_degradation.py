@@ -14,8 +14,8 @@ from netns.fixtures.probes import TIMEOUT_S
 from netns.fixtures.tools import MESHNET, wait_until
 from support.docs_examples import first_words, list_examples_with_output
 from support.matrix import deep_only
+from support.ovs_probe import has_datapath
 from support.prerequisites import has_esp
-from tunnels.ovs_probe import has_datapath
 
 GUARDS = "policy-guards-missing"
 NOBODY = ("setpriv", "--reuid=65534", "--regid=65534", "--clear-groups")

@@ -1,0 +1,1 @@
+"""Benchmarks of attaching containers and programs, and of allocating their addresses."""

@@ -1,0 +1,1 @@
+"""Benchmarks of frame forwarding, in user space and on the fast path."""

@@ -1,0 +1,1 @@
+"""Benchmarks of a node's start, its idle cost and its outages."""

@@ -1,0 +1,1 @@
+"""Benchmarks of network policy and of the port guards."""

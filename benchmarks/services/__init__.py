@@ -1,0 +1,1 @@
+"""Benchmarks of the load balancer, DNS and subnet routes."""
