@@ -61,8 +61,8 @@ def read_io_counters(pid: int) -> dict[str, int]:
     return {name: int(value) for name, value in rows}
 
 
-def list_process_tree(pid: int) -> list[int]:
-    """Return the PIDs of a process and all of its descendants."""
+def list_process_tree(*pids: int) -> list[int]:
+    """Return the PIDs of the processes and of all their descendants, each once."""
     parents = {}
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit():
@@ -71,9 +71,10 @@ def list_process_tree(pid: int) -> list[int]:
             except OSError:  # The process has exited.
                 continue
             parents[int(entry.name)] = int(stat.rpartition(")")[2].split()[1])
-    family = [pid]
+    family = list(pids)
     for member in family:
-        family += (child for child, parent in parents.items() if parent == member)
+        children = (child for child, parent in parents.items() if parent == member)
+        family += (child for child in children if child not in pids)
     return family
 
 
