@@ -28,11 +28,11 @@ class _SavedRoute(Value):
     via: tuple[str, ...]
     no_masquerade: bool = False
 
+    def parse(self) -> SubnetRoute:
+        return build_route(self.prefix, self.via, masquerade=not self.no_masquerade)
 
-class _AddRequest(Value):
-    prefix: str
-    via: tuple[str, ...]
-    no_masquerade: bool = False
+
+class _AddRequest(_SavedRoute):
     force: bool = False
 
 
@@ -57,7 +57,7 @@ async def list_routes(node: Node, _request: Request) -> object:
 async def add_route(node: Node, request: Request) -> dict[str, Any]:
     """Add or replace a route, and return its state with the steps that are still missing."""
     body, router = request.read(_AddRequest), await node.shared(provide_router).start()
-    route = build_route(body.prefix, body.via, masquerade=not body.no_masquerade)
+    route = body.parse()
     if not body.force:  # This awaits the sync, which also brings the nicknames.
         await router.routes.apply([route], dry_run=True)
     if not body.force and (unknown := _list_unknown_gateways(node, route)):
@@ -107,7 +107,7 @@ async def export_routes(node: Node, _request: Request) -> object:
 async def apply_routes(node: Node, request: Request) -> dict[str, Any]:
     """Validate all routes of a backup, and then add or replace them."""
     body, router = request.read(_ApplyRequest), await node.shared(provide_router).start()
-    routes = [build_route(r.prefix, r.via, masquerade=not r.no_masquerade) for r in body.routes]
+    routes = [each.parse() for each in body.routes]
     changes = await router.routes.apply(routes, dry_run=body.dry_run, force=body.force)
     # A backup may be restored before its gateways have joined.
     warnings = [
