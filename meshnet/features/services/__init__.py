@@ -110,10 +110,9 @@ async def provide_balancer(node: Node) -> AsyncIterator[Balancer]:
 
     await preload_module("meshnet.features.services.balancer.balancer")
     from meshnet.features.services.balancer.balancer import Balancer
-    from meshnet.features.services.dns_fallback import report_balancing
 
     services = await node.shared(provide_services).start()
-    async with Balancer(node, services) as balancer, report_balancing(node.mesh, balancer):
+    async with Balancer(node, services) as balancer:
         yield balancer
 
 

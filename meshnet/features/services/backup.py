@@ -21,8 +21,8 @@ lazy from meshnet.features.services.library import Services
 _REFUSALS = ValueError, ConfigError, AddressInUse, TimeoutError
 
 
-class SavedService(Value):
-    """The options of `meshnet service create`, and the VIP that IPAM chose for the service."""
+class ServiceOptions(Value):
+    """The options of `meshnet service create`."""
 
     name: str
     ports: tuple[str, ...]
@@ -35,6 +35,23 @@ class SavedService(Value):
     prefer_local: bool = False
     publish: tuple[str, ...] = ()
     address: str = "auto"
+
+    def parse_definition(self) -> Definition:
+        """Parse the options, apart from the name, the scope and the VIP. Raises ValueError."""
+        return syntax.build_definition(
+            self.ports,
+            select=self.select,
+            check=self.check,
+            check_timeout=self.check_timeout,
+            affinity=self.affinity,
+            prefer_local=self.prefer_local,
+            publish=self.publish,
+        )
+
+
+class SavedService(ServiceOptions):
+    """A service's options, and the VIP that IPAM chose for it."""
+
     preferred_vip: str = ""
 
 
@@ -83,15 +100,7 @@ def parse_saved(entries: Sequence[SavedService]) -> list[ServiceSpec]:
         with _name_in_errors(saved.name):
             if (id_ := syntax.parse_id(saved.name, saved.project, saved.network)) in specs:
                 raise ValueError("it is repeated; remove one entry")
-            definition = syntax.build_definition(
-                saved.ports,
-                select=saved.select,
-                check=saved.check,
-                check_timeout=saved.check_timeout,
-                affinity=saved.affinity,
-                prefer_local=saved.prefer_local,
-                publish=saved.publish,
-            )
+            definition = saved.parse_definition()
             vip = ip_address(saved.preferred_vip) if saved.preferred_vip else None
             specs[id_] = ServiceSpec(id_, definition, syntax.parse_vip(saved.address), vip)
     published = (port for spec in specs.values() for port in spec.definition.published)

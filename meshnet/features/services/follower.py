@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Collection, Iterable
-from typing import NoReturn, Protocol, Self
+from collections.abc import AsyncIterator, Iterable
+from typing import TYPE_CHECKING, NoReturn, Self
 
 from meshnet.aio import clock
 from meshnet.aio.loop_check import check_loop
@@ -16,7 +16,6 @@ from meshnet.features.endpoints import (
     BackendSummary,
     Endpoints,
     EndpointTable,
-    Entry,
     Reachability,
     ServiceSummary,
     Slot,
@@ -28,21 +27,11 @@ from meshnet.features.services.directory import Directory
 from meshnet.features.services.model import Service, ServiceId
 from meshnet.ids import PeerName
 
+if TYPE_CHECKING:
+    from meshnet.features.services.definitions.registry import Registry
+
 # No event marks the end of a grace period.
 _TRANSITION_INTERVAL_S = 0.1
-
-
-class ServiceSource(Protocol):
-    """The supplier of the services, which withholds a VIP that a reachable endpoint uses."""
-
-    def has_backlog(self) -> bool:
-        """Return True while there are more services to supply."""
-
-    def put_endpoint(self, slot: Slot, entry: Entry | None) -> None:
-        """Note a changed endpoint record; None stands for an empty slot."""
-
-    def set_reachable(self, hosts: Collection[PeerName]) -> None:
-        """Replace the reachable hosts, which include this one."""
 
 
 class _Subscription:
@@ -54,12 +43,13 @@ class _Subscription:
 class Follower:
     """Follows the endpoints and their hosts' reachability, as an async context manager.
 
-    The ``source`` supplies the services through `put_service`, which also lists them in the
-    mesh's catalog. They stay there after the exit, so DNS knows them until the node has stopped.
+    The ``registry`` withholds a VIP that a reachable endpoint uses. It supplies the services
+    through `put_service`, which also lists them in the mesh's catalog. They stay there after the
+    exit, so DNS knows them until the node has stopped.
     """
 
-    def __init__(self, endpoints: Endpoints, source: ServiceSource) -> None:
-        self._source = source
+    def __init__(self, endpoints: Endpoints, registry: Registry) -> None:
+        self._registry = registry
         self.directory = Directory()
         self.loaded = asyncio.Event()
         """Set once the directory is complete, and no longer awaits what this peer has missed."""
@@ -147,7 +137,7 @@ class Follower:
             for host in hosts:
                 await self._index_host(host, is_known=host in known)
             restarting = self._peers.list_restarting(clock.now())
-            self._source.set_reachable(self._peers.reachable)
+            self._registry.set_reachable(self._peers.reachable)
             self._announce(self.directory.set_reachability(self._peers.reachable, restarting))
             if not self.loaded.is_set() and self._is_complete():
                 self.loaded.set()
@@ -160,7 +150,7 @@ class Follower:
     def _is_complete(self) -> bool:
         is_syncing = self._peers.is_syncing(clock.now()) or self._mesh.is_syncing
         is_indexing = self._channel.is_behind or bool(self._changed_hosts)
-        return not (is_syncing or is_indexing or self._source.has_backlog())
+        return not (is_syncing or is_indexing or self._registry.has_backlog())
 
     async def _index_host(self, host: PeerName, *, is_known: bool) -> None:
         slots = self._endpoints.table.slots_of(host) if is_known else {}
@@ -170,7 +160,7 @@ class Follower:
         changed = [key for key in indexed | slots if slots.get(key) != indexed.get(key)]
         async for key in iter_cooperatively(changed):
             entry = decode_slot(slots.get(key, b""))
-            self._source.put_endpoint(Slot(host, key), entry)
+            self._registry.put_endpoint(Slot(host, key), entry)
             self._announce(self.directory.put_endpoint(Slot(host, key), entry))
 
 

@@ -31,7 +31,7 @@ _ROUTES = {
     ("GET", "/v1/services/export"): Lazy("meshnet.features.services.api:export_services"),
     ("POST", "/v1/services/apply"): Lazy("meshnet.features.services.api:apply_services"),
 }
-_HANDLE_RPC = Lazy("meshnet.features.services.hosts:handle_rpc")
+_SERVE_RPC = Lazy("meshnet.features.services.hosts:serve_request")
 # The balancer declares its needs under the name of the feature, and only if it finds its table.
 _FIREWALL_KEY = "balancer"
 
@@ -58,7 +58,7 @@ async def run_feature(node: Node) -> AsyncIterator[Parts]:
 
     hooks = (await node.shared(provide_attach_hooks).start()).declaration_hooks
     with hooks.subscribe(declare):
-        async with node.mesh.answer(TOPIC, partial(_HANDLE_RPC.call_async, node)):
+        async with node.mesh.answer(TOPIC, lambda rpc: _SERVE_RPC.call_async(node, rpc.payload)):
             work = _work(node) if is_enabled else _serve_names(node)
             yield Parts(report=report, routes=bind_routes(_ROUTES, node), work=work)
 

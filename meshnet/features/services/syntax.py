@@ -296,7 +296,7 @@ def build_definition(
     if definition.check and not (has_tcp or split_check(definition.check).port):
         raise ValueError("a check needs a TCP port: name one in the check, as in tcp:8080")
     for each in definition.published:
-        refusal = f"cannot publish {format_published([each])}"
+        refusal = f"cannot publish {format_published(each)}"
         if (each.protocol, each.port) not in offered:
             raise ValueError(
                 f"{refusal}: the service has no port {each.port}/{each.protocol}; "
@@ -307,25 +307,16 @@ def build_definition(
     return definition
 
 
-def format_ports(ports: Iterable[ServicePort]) -> str:
-    """Format ports, omitting the default protocol TCP and a target that equals its port."""
-    return ", ".join(
-        _append_protocol(str(port) if port == target else f"{port}:{target}", protocol)
-        for protocol, port, target in ports
-    )
+def format_port(service_port: ServicePort) -> str:
+    """Format a port, omitting the default protocol TCP and a target that equals the port."""
+    protocol, port, target = service_port
+    return _append_protocol(str(port) if port == target else f"{port}:{target}", protocol)
 
 
-def format_published(published: Iterable[PublishedPort]) -> str:
-    """Format published ports, omitting the default protocol TCP."""
-    return ", ".join(
-        _append_protocol(f"{f'{address}:' if address else ''}{host_port}:{port}", protocol)
-        for protocol, host_port, port, address in published
-    )
-
-
-def format_selector(terms: Terms) -> str:
-    """Format a selector. Without terms, the result is empty."""
-    return selectors.format_selector(terms) if terms else ""
+def format_published(published: PublishedPort) -> str:
+    """Format a published port, omitting the default protocol TCP."""
+    protocol, host_port, port, address = published
+    return _append_protocol(f"{f'{address}:' if address else ''}{host_port}:{port}", protocol)
 
 
 def _append_protocol(text: str, protocol: Protocol) -> str:

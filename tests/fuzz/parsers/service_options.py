@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 
+from meshnet.containers.selectors import format_selector
 from meshnet.features.services import syntax
 from meshnet.features.services.model import ServiceId
 
@@ -36,11 +37,11 @@ def check(data: bytes) -> None:
     else:
         assert ServiceId.from_key(id_.key) == id_
         assert parsed == syntax.build_definition(
-            syntax.format_ports(parsed.ports),
-            select=syntax.format_selector(parsed.selector),
+            ",".join(map(syntax.format_port, parsed.ports)),
+            select=format_selector(parsed.selector) if parsed.selector else "",
             check=parsed.check,
             check_timeout=syntax.format_check_timeout(parsed.check_timeout_ms),
-            publish=syntax.format_published(parsed.published),
+            publish=",".join(map(syntax.format_published, parsed.published)),
         )
         return
     assert message.isprintable()

@@ -20,7 +20,7 @@ import attrs
 
 from meshnet._util.signals import Signal
 from meshnet.aio import clock
-from meshnet.aio.shield import wait_shielded
+from meshnet.aio.shield import call_in_thread
 from meshnet.aio.tasks import Tasks, iter_cooperatively, watch_events
 from meshnet.containers.labels import SHORT_ID_CHARACTERS
 from meshnet.containers.selectors import strip_host
@@ -35,8 +35,7 @@ from meshnet.features.endpoints import (
 )
 from meshnet.features.ipam import PORT_ID_PREFIX, to_attachment_id
 from meshnet.features.services.backends import barrier
-from meshnet.features.services.backends.declarer import Declarer
-from meshnet.features.services.backends.expiry import ExpiryGuard
+from meshnet.features.services.backends.declarer import Declarer, ExpiryGuard
 from meshnet.features.services.backends.labels import Declaration, agrees_with, parse_declaration
 from meshnet.features.services.backends.matcher import Matcher, collect_facts, list_terms
 from meshnet.features.services.backends.probes import Prober
@@ -170,9 +169,8 @@ class DrainStore:
                     drains[entry.id] = _Drain(entry.since, time.time())
             if self._journal is not None:
                 records = [json.dumps([id_, *each]).encode() for id_, each in drains.items()]
-                write = asyncio.to_thread(self._journal.compact, records)
                 try:
-                    await wait_shielded(asyncio.create_task(write))
+                    await call_in_thread(partial(self._journal.compact, records))
                     self.error = ""
                 except StateError as error:
                     self.error = str(error)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator
 from typing import Protocol
 
@@ -17,7 +16,6 @@ class ServiceStore(Protocol):
 
     endpoints: Endpoints
     directory: Directory
-    loaded: asyncio.Event
 
     def changes(self) -> AsyncIterator[set[ServiceId]]: ...
 

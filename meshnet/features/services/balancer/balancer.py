@@ -6,19 +6,19 @@ import asyncio
 import contextlib
 import math
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Collection, Iterator
 from ipaddress import ip_address
 from typing import NamedTuple, NoReturn, Self
 
-from meshnet._util.signals import Signal
 from meshnet.aio import clock
-from meshnet.aio.shield import wait_shielded
-from meshnet.aio.tasks import wait_readable, watch_events
+from meshnet.aio.shield import call_in_thread
+from meshnet.aio.tasks import Tasks, wait_readable, watch_events
 from meshnet.errors import MeshError, TapError, reason_of
 from meshnet.events import ChannelChanged, PeerRemoved
 from meshnet.feature import Node
 from meshnet.features.attach import provide_ports
 from meshnet.features.endpoints import CHANNEL as ENDPOINTS
+from meshnet.features.endpoints import get_catalog
 from meshnet.features.firewall import provide_firewall
 from meshnet.features.ipam import service_of
 from meshnet.features.policy import provide_policy
@@ -48,6 +48,8 @@ _LINGER_S = 2.0
 _SLICE_S = 0.001
 # A host that has just joined needs a moment to allocate its address.
 _TROUBLE_GRACE_S = 2.0
+# Twice what a node waits for its first peer. Only a stalled balancer takes longer.
+_FIRST_PASS_TIMEOUT_S = 5.0
 _PROTOCOL_NAMES = {number: name for name, number in rules.PROTOCOLS.items()}
 
 
@@ -58,15 +60,13 @@ class Balancer:
     """
 
     def __init__(self, node: Node, services: Services) -> None:
-        self.on_change: Signal[[], None] = Signal()
-        """Emitted whenever `can_balance` has changed."""
-        self.can_balance: bool | None = None if node.mesh.interface else True
-        """None until a pass has had a service to balance."""
         self.write_error = ""
         """Why the last pass could not write the table, or ""."""
         self._node = node
         self._mesh = node.mesh
         self._services = services
+        self._can_balance: bool | None = None if node.mesh.interface else True
+        """None until a pass has had a service to balance. If False, DNS answers with backends."""
         self._compiler = Compiler(services.directory, self._mesh.name, self._mesh.interface)
         self._writer: ModelWriter | None = None
         self._inheritance: Inheritance | None = None
@@ -83,11 +83,20 @@ class Balancer:
         self._is_in_use = False
         self._waiters: list[asyncio.Event] = []
         self._wakeup = asyncio.Event()
-        self._stack = contextlib.ExitStack()
+        self._stack = contextlib.AsyncExitStack()
 
     async def __aenter__(self) -> Self:
-        if not (interface := self._mesh.interface):
-            return self
+        if self._mesh.interface:
+            await self._open(self._mesh.interface)
+        tasks = Tasks("services")
+        self._stack.push_async_callback(tasks.cancel_all)
+        tasks.spawn(self._report_first_pass())
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self._stack.aclose()
+
+    async def _open(self, interface: str) -> None:
         firewall = await self._node.shared(provide_firewall).start()
         ports = await self._node.shared(provide_ports).start()
         ipam = await self._node.shared(service_of).start()
@@ -104,10 +113,14 @@ class Balancer:
         self._mesh.set_neighbours(self._find_mac)
         self._stack.callback(self._stop_proxying)
         self._stack.callback(self._reserve_ports)
-        return self
 
-    async def __aexit__(self, *_: object) -> None:
-        self._stack.close()
+    async def _report_first_pass(self) -> None:
+        try:
+            await asyncio.wait_for(self.wait_applied(), _FIRST_PASS_TIMEOUT_S)
+        except TimeoutError:  # An earlier run's rules are still in force.
+            get_catalog(self._mesh).set_balancing(not self.error)
+        else:
+            get_catalog(self._mesh).set_balancing(self._can_balance)
 
     @property
     def error(self) -> str:
@@ -207,11 +220,11 @@ class Balancer:
 
         async def keep_table() -> None:
             with contextlib.suppress(OSError):  # The first write reports the cause.
-                snapshots = await _run_in_thread(lambda: TableSnapshots([self._compiler.table.id]))
+                snapshots = await call_in_thread(lambda: TableSnapshots([self._compiler.table.id]))
                 with contextlib.closing(snapshots):
                     while True:
                         await wait_readable([snapshots.fileno()])
-                        await _run_in_thread(snapshots.restore)
+                        await call_in_thread(snapshots.restore)
 
         async with asyncio.TaskGroup() as tasks:
             keeper = tasks.create_task(keep_table()) if self._inheritance is not None else None
@@ -335,7 +348,7 @@ class Balancer:
                 self._stack.callback(self._writer.close)
                 self._writer.keep_existing(compiler.timeouts)
             writer, replacements = self._writer, self._writer.replacements[compiler.table.id]
-            await _run_in_thread(lambda: _write_and_repair(writer))
+            await call_in_thread(lambda: _write_and_repair(writer))
         except OSError as error:
             return reason_of(error)
         if compiler.table.id in writer.errors:
@@ -362,20 +375,15 @@ class Balancer:
             compiler.keep_marking(backend, clock.now())
 
     def _set_can_balance(self, can_balance: bool | None) -> None:
-        if can_balance != self.can_balance:
-            self.can_balance = can_balance
-            self.on_change.emit()
+        if can_balance != self._can_balance:
+            self._can_balance = can_balance
+            get_catalog(self._mesh).set_balancing(can_balance)
 
 
 def _write_and_repair(writer: ModelWriter) -> None:
     writer.write()
     if writer.check():
         writer.write()
-
-
-async def _run_in_thread[T](function: Callable[[], T]) -> T:
-    """Run a function that changes the kernel. A cancellation waits for it, so no write is late."""
-    return await wait_shielded(asyncio.ensure_future(asyncio.to_thread(function)))
 
 
 class Inheritance(NamedTuple):

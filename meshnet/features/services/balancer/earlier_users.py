@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import json
 from collections.abc import Collection, Set
+from functools import partial
 from typing import NamedTuple
 
-from meshnet.aio.shield import wait_shielded
+from meshnet.aio.shield import call_in_thread
 from meshnet.errors import StateError
 from meshnet.ports import JournalPort, StatePort
 
@@ -76,6 +76,5 @@ class EarlierUsers:
         records = [json.dumps([k.hex(), sorted(u)]).encode() for k, u in self._expires_at.items()]
         if self._journal is not None and records != self._stored:
             with contextlib.suppress(StateError):
-                write = asyncio.to_thread(self._journal.compact, records)
-                await wait_shielded(asyncio.create_task(write))
+                await call_in_thread(partial(self._journal.compact, records))
                 self._stored = records
