@@ -1,6 +1,6 @@
 """The live view, a browser dashboard for the whole mesh (docs/guides/live-view.md).
 
-Each node's `recorder` keeps a 15-minute `record` of its state (`facts`), its `failures`, its
+Each node's `recorder` keeps a 15-minute `record` of its state (`facts`), its failures, its
 containers' `usage`, and the flows that `flow_meter` estimates from packet samples. While a page is
 open, the serving node's `collector` streams the records of all hosts to the `server` process, which
 builds the `model` for the `page`. The command in `flows` builds the same model.

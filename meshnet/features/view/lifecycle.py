@@ -9,10 +9,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from functools import partial
 
-from meshnet._util.signals import Signal
 from meshnet.aio import clock
 from meshnet.feature import Lazy, Node, Parts
 from meshnet.features.dns import DOMAIN, provide_dns_service
@@ -27,9 +26,8 @@ from meshnet.features.view.recorder import Recorder, probe_links
 from meshnet.features.view.usage.monitor import monitor_usage
 lazy from meshnet.features.policy import Denial
 lazy from meshnet.features.view.collector import Collector
-lazy from meshnet.features.view.failures.rejections import follow_rejections
 lazy from meshnet.features.view.service import ViewService
-lazy from meshnet.features.view.translations import follow_translations
+lazy from meshnet.features.view.vips import follow_vips
 lazy from meshnet.http.messages import Request, Stream
 lazy from meshnet.http.streams import EVENT_STREAM
 
@@ -56,25 +54,19 @@ async def follow_failures(node: Node, log: FailureLog) -> None:
 
     async def subscribe_to_dns() -> None:
         service = await node.shared(provide_dns_service).started()
-        await _subscribe(service.on_failed_lookup, add_lookup)
+        stack.enter_context(service.on_failed_lookup.subscribe(add_lookup))
 
     async def subscribe_to_policy() -> None:
         service = await node.shared(provide_policy).started()
-        await _subscribe(service.on_denial, add_denial)
+        stack.enter_context(service.on_denial.subscribe(add_denial))
 
-    async with asyncio.TaskGroup() as tasks:
+    async with contextlib.AsyncExitStack() as stack, asyncio.TaskGroup() as tasks:
         tasks.create_task(subscribe_to_dns())
         tasks.create_task(subscribe_to_policy())
         while True:
             failure, count = await queue.get()
             log.add(failure, count, clock.now())
             await asyncio.sleep(0)  # A whole batch would delay frames.
-
-
-async def _subscribe[**P](signal: Signal[P, None], callback: Callable[P, None]) -> None:
-    """Subscribe ``callback`` until the task is cancelled."""
-    with signal.subscribe(callback):
-        await asyncio.Event().wait()
 
 
 @contextlib.asynccontextmanager
@@ -123,7 +115,4 @@ async def _follow_vips(node: Node, recorder: Recorder) -> None:
     """Record the translations and rejections of VIPs, once the mesh or its cluster has any."""
     if not node.settings[NODE_NAME]:
         await node.shared(provide_balancer).started()
-    record, is_watched = recorder.record, recorder.watched.is_set
-    async with asyncio.TaskGroup() as tasks:
-        tasks.create_task(follow_rejections(node, record.failures, is_watched))
-        tasks.create_task(follow_translations(node, record, is_watched))
+    await follow_vips(node, recorder.record, recorder.watched.is_set)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from functools import partial
 from itertools import islice
 
@@ -14,15 +15,15 @@ from meshnet.aio import clock
 from meshnet.aio.tasks import Tasks
 from meshnet.errors import MeshError, reason_of
 from meshnet.feature import Node
-from meshnet.features.endpoints import get_catalog
+from meshnet.features.endpoints import endpoints_of, get_catalog
 from meshnet.features.flow_cache import iter_cached_traffic
 from meshnet.features.policy import provide_names
 from meshnet.features.routes import provide_router
 from meshnet.features.view import NO_SAMPLING
 from meshnet.features.view.failure_log import FailureLog
 from meshnet.features.view.flow_meter import FlowMeter
-from meshnet.features.view.masquerade import MasqueradeResolver
 from meshnet.features.view.packets.segment import Segment
+from meshnet.features.view.series import STEP_S
 from meshnet.ids import Address, Network
 from meshnet.linux import kernel
 from meshnet.linux.addresses import host_addresses
@@ -31,14 +32,62 @@ from meshnet.linux.firewall.tables import SAMPLES, build_table_id
 from meshnet.linux.links import Link, find_link
 from meshnet.linux.monitor import Changes
 from meshnet.linux.watcher import ChangeWatcher, poll
-lazy from meshnet.features.view.failures.attempts import AttemptReporter
-lazy from meshnet.features.view.sample_reader import SampleReader
+lazy from meshnet.features.view.sample_reader import AttemptReporter, SampleReader
 lazy from meshnet.features.view.sample_sources import RuleSource, SocketSource, Source
+lazy from meshnet.linux.firewall.conntrack import Direction, find_entry
 
 _DeviceState = tuple[Link | None, tuple[Address, ...], frozenset[Network]]
 # Metering this many flows blocks frame forwarding for 1 ms at most.
 _CACHED_FLOWS_PER_BATCH = 100
 _DISABLED_HINT = "Its node runs with --no-sampling: remove that option to see its traffic."
+# A look-up takes 0.1 ms on the event loop. Further connections count as the host's own.
+_MAX_LOOKUPS_PER_STEP = 500
+
+
+class MasqueradeResolver:
+    """Finds the clients behind the host's own address on its subnet routes, by means of conntrack.
+
+    A Docker container reaches a route through its runtime's bridge, and a machine of another site
+    through the host's LAN. The host masquerades both before their packets are sampled. The resolver
+    forgets a connection after a step, as ports are reused.
+    """
+
+    def __init__(self, node: Node) -> None:
+        self._endpoints = node.shared(endpoints_of)
+        self._clients: dict[tuple[object, ...], bytes] = {}
+        self._containers: dict[bytes, bytes] = {}
+        self._expires_at = -math.inf
+
+    def find_client(self, protocol: int, reply: tuple[bytes, int, bytes, int]) -> bytes:
+        """Return the client that receives ``reply``, by its overlay address if it has one, or b"".
+
+        ``reply`` has the server's address and port, and then the host's or the client's own.
+        """
+        if clock.now() >= self._expires_at:
+            self._clients, self._containers = {}, self._map_containers()
+            self._expires_at = clock.now() + STEP_S
+        if container := self._containers.get(reply[2]):
+            return container
+        key = protocol, reply
+        if key not in self._clients and len(self._clients) < _MAX_LOOKUPS_PER_STEP:
+            self._clients[key] = b""
+            with contextlib.suppress(OSError):  # The flow then counts as the host's own.
+                entry = find_entry(protocol, Direction(*reply))
+                if entry is not None and entry.flow.reply == reply:
+                    client = entry.flow.original.source
+                    self._clients[key] = self._containers.get(client, client)
+        return self._clients.get(key, b"")
+
+    def _map_containers(self) -> dict[bytes, bytes]:
+        """Map the containers' addresses on their runtimes' bridges to their overlay addresses."""
+        endpoints = self._endpoints.running
+        entries = filter(None, map(endpoints.get, endpoints.ids())) if endpoints else ()
+        return {
+            local.packed: each.addresses[0].packed
+            for each in entries
+            if each.addresses
+            for local in each.local_addresses
+        }
 
 
 class Sampler:
@@ -93,7 +142,7 @@ class Sampler:
             return
         try:
             with (
-                self._catalog.on_change.subscribe(self._on_service_change),
+                self._catalog.on_change.subscribe(lambda _keys: self.meter.flush_cache()),
                 ChangeWatcher(self._note_changes) as watcher,
             ):
                 get_state = partial(self._get_device_state, watcher)
@@ -116,9 +165,6 @@ class Sampler:
         """Return the DNS name of an outside address if the host knows it, or ""."""
         names = self._names.running
         return names.table.find_name(address) if names is not None else ""
-
-    def _on_service_change(self, _keys: object) -> None:
-        self.meter.flush_cache()
 
     @property
     def _name(self) -> str:

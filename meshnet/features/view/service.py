@@ -11,7 +11,7 @@ from typing import NoReturn
 
 from meshnet.aio.net.sockets import listen_tcp
 from meshnet.aio.process.helper import HelperProcess
-from meshnet.aio.shield import wait_shielded
+from meshnet.aio.shield import call_in_thread
 from meshnet.aio.tasks import wait_readable
 from meshnet.errors import ListenError
 from meshnet.feature import Node
@@ -41,8 +41,7 @@ class ViewService:
 
     async def run(self) -> NoReturn:
         """Serve the live view; rebind on address changes. Raises StateError if saving fails."""
-        loading = asyncio.to_thread(_load_token, self._node.mesh.state)
-        token = await wait_shielded(asyncio.ensure_future(loading))
+        token = await call_in_thread(lambda: _load_token(self._node.mesh.state))
         self._node.mesh.troubles.follow("view", self._list_troubles)
         while True:
             host = self._select_host()

@@ -13,7 +13,7 @@ from meshnet.aio import clock
 from meshnet.features.kubernetes import NODE_NAME
 from meshnet.features.services.balancer import rules
 from meshnet.features.services.balancer.balancer import Rejection, RejectionReader
-from meshnet.features.view import translations
+from meshnet.features.view import vips
 from meshnet.features.view.facts import TranslationFact
 from meshnet.features.view.failure_log import Failure
 from meshnet.features.view.record import Record
@@ -41,11 +41,11 @@ class FakeMesh:
 
 def run_steps(monkeypatch, steps, *, is_watched, node_name="n1", cost_s=0.0, mesh=None):
     """Run a step per (flows, conntrack table); return each step's VIP, and the dumps' steps."""
-    record, vips, dumps = Record(), [], []
+    record, seen, dumps = Record(), [], []
     state = SimpleNamespace(step=-1, cpu_s=0.0)
 
     async def start_next_step(_delay_s):
-        vips.append(getattr(record.facts.get(f"translation/{FLOW}"), "vip", None))
+        seen.append(getattr(record.facts.get(f"translation/{FLOW}"), "vip", None))
         state.step += 1
         if state.step == len(steps):
             raise EOFError
@@ -59,14 +59,14 @@ def run_steps(monkeypatch, steps, *, is_watched, node_name="n1", cost_s=0.0, mes
         return table
 
     monkeypatch.setattr(clock, "now", lambda: state.step * STEP_S)
-    monkeypatch.setattr(translations.time, "thread_time", lambda: state.cpu_s)
+    monkeypatch.setattr(vips.time, "thread_time", lambda: state.cpu_s)
     monkeypatch.setattr(asyncio, "sleep", start_next_step)
-    monkeypatch.setattr(translations, "list_translations", dump)
-    monkeypatch.setattr(translations, "RefusalMonitor", Mock(side_effect=OSError))
+    monkeypatch.setattr(vips, "list_translations", dump)
+    monkeypatch.setattr(vips, "RefusalMonitor", Mock(side_effect=OSError))
     node = SimpleNamespace(settings=Settings({NODE_NAME.name: node_name}), mesh=mesh or FakeMesh())
     with contextlib.suppress(EOFError):
-        asyncio.run(translations.follow_translations(node, record, lambda: is_watched))
-    return vips[1:], dumps
+        asyncio.run(vips.TranslationTracker(node, record, lambda: is_watched).run())
+    return seen[1:], dumps
 
 
 def test_a_fact_outlasts_its_conntrack_entries_but_not_its_flow(monkeypatch):
@@ -116,11 +116,11 @@ def test_a_refusal_is_published_only_once_it_is_a_failure(monkeypatch, failure_a
 
     monkeypatch.setattr(clock, "now", lambda: state.now)
     monkeypatch.setattr(asyncio, "sleep", sleep)
-    monkeypatch.setattr(translations, "wait_readable", wait_readable)
-    monkeypatch.setattr(translations, "RefusalMonitor", lambda: monitor)
+    monkeypatch.setattr(vips, "wait_readable", wait_readable)
+    monkeypatch.setattr(vips, "RefusalMonitor", lambda: monitor)
     node = SimpleNamespace(settings=Settings({NODE_NAME.name: "n1"}), mesh=FakeMesh())
     with pytest.raises(EOFError):
-        asyncio.run(translations._TranslationTracker(node, record, bool)._follow_refusals())
+        asyncio.run(vips.TranslationTracker(node, record, bool)._follow_refusals())
     assert record.facts.change_log.count == is_published
     assert (record.facts.get(f"translation/{FLOW}") is not None) == is_published
 
@@ -128,7 +128,7 @@ def test_a_refusal_is_published_only_once_it_is_a_failure(monkeypatch, failure_a
 def test_a_masqueraded_client_matches_by_its_translated_address():
     flow = "tcp 10.32.0.1 10.32.0.8 8080"
     masqueraded = translate("10.96.0.9", ip_address("192.0.2.1").packed, HOST)
-    found = translations.match_flows([masqueraded], {flow, FLOW})
+    found = vips.match_flows([masqueraded], {flow, FLOW})
     assert found == {flow: [TranslationFact(flow, "10.96.0.9", 80)]}
 
 

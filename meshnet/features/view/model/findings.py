@@ -18,6 +18,8 @@ from functools import cached_property
 from ipaddress import ip_address
 from typing import NamedTuple
 
+from msgspec import convert, field
+
 from meshnet.features.view import Listener
 from meshnet.features.view.facts import ContainerFact
 from meshnet.features.view.failure_log import DENIED, LOOKUP, NO_BACKEND, REFUSED
@@ -103,24 +105,24 @@ class _Explanation(NamedTuple):
     remedy: str = ""
 
 
-class _Failure(NamedTuple):
+class _Failure(Value, kw_only=True):
     """A rated failure of the graph. ``client``, ``server`` and ``backend`` are ids, or empty."""
 
     id: str
     level: str
     outcome: str
     detail: str
-    client: str
-    server: str
+    client: str = field(name="from")
+    server: str = field(name="to")
     target: str
     """The address or name that the client used."""
-    protocol: str
+    protocol: str = field(name="proto")
     port: int
-    backend: str
-    backend_port: int
-    attempts: int
-    last_at: int
-    is_active: bool
+    attempts: int = field(name="count")
+    last_at: int = field(name="last")
+    is_active: bool = field(name="active")
+    backend: str = ""
+    backend_port: int = 0
 
 
 class Findings:
@@ -149,7 +151,7 @@ class Findings:
         Each root has its own limit, so that the symptoms of one cause displace no other cause.
         """
         groups: dict[tuple[str, str], list[_Failure]] = defaultdict(list)
-        parsed = map(_parse_failure, failures.values())
+        parsed = (convert(each, _Failure) for each in failures.values())
         for failure in sorted(parsed, key=lambda each: (not each.is_active, each.id)):
             client, server = self._endpoints[failure.client], self._endpoints.get(failure.server)
             target = server["service"] if server else failure.server or failure.target
@@ -408,25 +410,6 @@ def rate_service(service: Item) -> str:
         return ""
     # A service that has no backends at all may have been scaled to zero on purpose.
     return "bad" if service["backends"] else "note"
-
-
-def _parse_failure(item: Item) -> _Failure:
-    return _Failure(
-        id=item["id"],
-        level=item["level"],
-        outcome=item["outcome"],
-        detail=item["detail"],
-        client=item["from"],
-        server=item["to"],
-        target=item["target"],
-        protocol=item["proto"],
-        port=item["port"],
-        backend=item.get("backend", ""),
-        backend_port=item.get("backend_port", 0),
-        attempts=item["count"],
-        last_at=item["last"],
-        is_active=item["active"],
-    )
 
 
 def _rank_group(group: list[_Failure]) -> tuple[int, bool, int]:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterable
 
+from msgspec import convert
+
 from meshnet.features.view.model.entities import Item, MeshState
 
 _LABEL = "label:"
@@ -54,10 +56,6 @@ def _parse_label(text: str) -> tuple[str, str] | None:
     if not text.startswith(_LABEL):
         return None
     try:
-        parsed = json.loads(text.removeprefix(_LABEL))
+        return convert(json.loads(text.removeprefix(_LABEL)), tuple[str, str])
     except ValueError, RecursionError:
         return None
-    match parsed:
-        case [str(key), str(value)]:
-            return key, value
-    return None

@@ -31,6 +31,9 @@ MAX_LISTENERS = 64
 # Limits the work that a container can cause by forking.
 _MAX_NAMED_PROCESSES = 512
 _MEMORY_INTERVAL_S = 5.0
+# A new container may use this much CPU time outside the monitor's budget, so that a mass start
+# delays no listener.
+_START_ALLOWANCE_S = 0.02
 # A runtime creates the port before the container's first process.
 _START_GRACE_S = 5.0
 # Listeners are read again after these times even if the numbers of sockets have not changed.
@@ -71,6 +74,8 @@ class ContainerMeter:
         self.started_at = now
         """When the meter was created, or last found all processes replaced."""
         self.inspected_at = -math.inf
+        self.addresses: frozenset[str] = frozenset()
+        self.allowance_s = _START_ALLOWANCE_S
         self.is_refusing = False
         """True if the container has refused a connection since it was last inspected."""
         self._refused_at = -math.inf
@@ -86,16 +91,12 @@ class ContainerMeter:
         self._memory: int | None = None
         self._contents = ContentsDamper(now)
         self._usage_error = self._contents_error = ""
-        self._fact: ContainerFact | None = None
 
     def build_fact(self, id_: str, restarts: int) -> ContainerFact:
         processes, listeners = self._contents.processes, self._contents.listeners
         error = "; ".join(filter(None, (self._contents_error, self._usage_error)))
         limits = self._cpu_limit, self._memory_limit
-        fact = ContainerFact(id_, restarts, *limits, processes, listeners, error)
-        if self._fact is None or fact != self._fact:
-            self._fact = fact
-        return self._fact
+        return ContainerFact(id_, restarts, *limits, processes, listeners, error)
 
     def locate(self, table: ProcessTable, locator: CgroupLocator, now: float) -> bool:
         """Find the container in a fresh table. Return True if it may have restarted."""

@@ -33,8 +33,6 @@ _UNWATCHED_BUDGET, _WATCHED_BUDGET = 0.0004, 0.005
 _BURST_S = 0.05
 # Urgent inspections may overdraw the budget by this much CPU time.
 _RESERVE_S = 0.1
-# A new container may use this much outside the budget, so that a mass start delays no listener.
-_START_ALLOWANCE_S = 0.02
 _INSPECTION_INTERVAL_S = 5.0
 _REFUSAL_INTERVAL_S = 0.9
 # A server binds its ports some time after its start, so inspections back off until this age.
@@ -54,9 +52,7 @@ class ContainerMonitor:
         self._endpoints = endpoints
         self._record = record
         self._meters: dict[str, ContainerMeter] = {}
-        self._addresses: dict[str, frozenset[str]] = {}
         self._changed: set[str] = {to_record_id(id_) for id_ in ports.ids()}
-        self._allowances_s: dict[str, float] = {}
         self._table = ProcessTable()
         self._files = FileCache()
         self._locator: CgroupLocator | None = None
@@ -105,24 +101,21 @@ class ContainerMonitor:
             entry, status = self._endpoints.get(id_), self._endpoints.get_status(id_)
             if entry is None or status is None:
                 self._meters.pop(id_, None)
-                self._addresses.pop(id_, None)
-                self._allowances_s.pop(id_, None)
                 self._record.facts.put(f"container/{id_}", None, clock.now())
                 continue
             port = ports.list_ports(to_attachment_id(id_))[0].link
             uid = dict(entry.labels).get(POD_UID) if id_.startswith(PLUGIN_PREFIXES) else None
             if id_ not in self._meters or self._meters[id_].port != port.index:
                 self._meters[id_] = ContainerMeter(port.index, "", clock.now())
-                self._allowances_s[id_] = _START_ALLOWANCE_S
             self._meters[id_].runtime_id = uid or status.container
-            self._addresses[id_] = frozenset(map(str, entry.addresses))
+            self._meters[id_].addresses = frozenset(map(str, entry.addresses))
 
     def _find_refusals(self, now: float) -> None:
         failures = self._record.failures.iter_updated_since(self._updated_at)
         self._updated_at = now
         if servers := {failure.server for failure, _ in failures if failure.outcome == REFUSED}:
-            for id_, addresses in self._addresses.items():
-                self._meters[id_].is_refusing |= not addresses.isdisjoint(servers)
+            for meter in self._meters.values():
+                meter.is_refusing |= not meter.addresses.isdisjoint(servers)
 
     def _measure(
         self, urgent: list[str], now: float, *, is_sample_due: bool
@@ -164,8 +157,8 @@ class ContainerMonitor:
             is_starting = meter.inspected_at - meter.started_at < _STARTUP_S
             meter.inspect(self._table, _CHANGE_RATE / len(self._meters), now)
             spent_s = time.thread_time() - started_s
-            allowed_s = min(spent_s, self._allowances_s[id_]) if is_starting else 0.0
-            self._allowances_s[id_] -= allowed_s
+            allowed_s = min(spent_s, meter.allowance_s) if is_starting else 0.0
+            meter.allowance_s -= allowed_s
             self._budget.tokens -= spent_s - allowed_s
             if self._budget.tokens <= min_tokens:
                 break

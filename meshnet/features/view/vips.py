@@ -1,4 +1,4 @@
-"""Finds the flows whose clients connect to a VIP, by means of the host's conntrack table.
+"""Records the connections to VIPs: conntrack's translations, and the balancer's rejections.
 
 Packet samples carry the backend's address, because the client's host translates before it bridges.
 """
@@ -16,13 +16,17 @@ from itertools import chain
 from socket import IPPROTO_TCP
 from typing import NoReturn
 
+from meshnet._util.ticks import compute_tick_delay
 from meshnet.aio import clock
 from meshnet.aio.tasks import iter_cooperatively, wait_readable
 from meshnet.errors import reason_of
 from meshnet.feature import Node
 from meshnet.features.endpoints import get_catalog
 from meshnet.features.kubernetes import NODE_NAME
+from meshnet.features.services import provide_balancer
 from meshnet.features.view.facts import TranslationFact
+from meshnet.features.view.failure_log import NO_BACKEND, Failure, FailureLog
+from meshnet.features.view.flow_meter import OUTSIDE
 from meshnet.features.view.record import MAX_FLOWS, Record
 from meshnet.features.view.series import STEP_S, compute_step
 from meshnet.linux import kernel
@@ -47,16 +51,35 @@ _PENDING_S = 2 * STEP_S
 # Each attempt without ctnetlink makes the kernel run modprobe.
 _RETRY_INTERVAL_S = 30.0
 _TROUBLE_SOURCE = "view.conntrack"
+_WATCHED_REJECTIONS_INTERVAL_S = 1.0
 
 
-async def follow_translations(
-    node: Node, record: Record, is_watched: Callable[[], bool]
+async def follow_vips(node: Node, record: Record, is_watched: Callable[[], bool]) -> None:
+    """Record the translations and the rejections, until cancelled."""
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(_follow_rejections(node, record.failures, is_watched))
+        tasks.create_task(TranslationTracker(node, record, is_watched).run())
+
+
+async def _follow_rejections(
+    node: Node, log: FailureLog, is_watched: Callable[[], bool]
 ) -> NoReturn:
-    """Keep a `TranslationFact` for each translated flow or failure that the record has."""
-    await _TranslationTracker(node, record, is_watched).run()
+    """Add the balancer's rejections to ``log``, once the mesh has services.
+
+    The model reports a rejection as `refused` if the service does not have that port.
+    """
+    balancer = await node.shared(provide_balancer).started()
+    while True:
+        rejections = await balancer.collect_rejections()
+        async for (client, vip, protocol, port), count in iter_cooperatively(rejections.items()):
+            log.add(Failure(NO_BACKEND, protocol, client or OUTSIDE, vip, port), count, clock.now())
+        interval_s = _WATCHED_REJECTIONS_INTERVAL_S if is_watched() else STEP_S
+        await asyncio.sleep(compute_tick_delay(interval_s, clock.now()))
 
 
-class _TranslationTracker:
+class TranslationTracker:
+    """Keeps a `TranslationFact` for each translated flow or failure that the record has."""
+
     def __init__(self, node: Node, record: Record, is_watched: Callable[[], bool]) -> None:
         self._troubles = node.mesh.troubles
         self._record = record

@@ -1,1 +1,0 @@
-"""Counts the connections and DNS look-ups that fail on this host."""
