@@ -114,6 +114,7 @@ _FAKES = {
     "node.host_report:find_host_troubles": _do_nothing,
     "node.takeover.predecessor:Predecessor": _Predecessor,
     "ovs.stale_tunnels:remove_tunnels": _do_nothing,
+    "node.run:require_nft": lambda _: None,
     "settings.options:has_multicast": lambda: True,
     "wire.ciphers:preference_here": lambda: PREFERENCE_WITHOUT_AES,
     # Argon2id would take longer than the rest of a host's life.
