@@ -14,39 +14,25 @@ from meshnet.core.token_buckets import TokenBuckets
 from meshnet.errors import CloseCode
 from meshnet.events import (
     AddressConflict,
-    ChannelChanged,
-    ChannelFound,
-    ChannelMerged,
-    ChannelReady,
     ContentIgnored,
     DialFailed,
     Event,
     FastPathChanged,
     FloodLimited,
     IdentityConflict,
-    JoinRequested,
     LinkEstablished,
     LinkLost,
     LinkRefused,
     LoopSuspected,
     MembersChanged,
-    MessageAnswered,
-    MessageReceived,
     MtuDiffered,
     PeerDiscovered,
     PeerRemoved,
-    ProbeAnswered,
-    RoutesChanged,
-    SessionAnswered,
     SessionEstablished,
     SessionLost,
     SessionMoved,
     SessionRenewed,
     SessionRested,
-    StateSynced,
-    TagsChanged,
-    UpdatesKept,
-    UpdatesLost,
 )
 from meshnet.ids import Endpoint, PeerName
 
@@ -67,6 +53,7 @@ class EventLog:
         self._dialled_self = False
 
     def write(self, event: Event) -> None:
+        """Log an event, unless it is only delivered to callers."""
         match event:
             case LinkEstablished(peer, remote, outbound):
                 fields = {"peer": peer.short, "addr": str(remote), "outbound": outbound}
@@ -124,23 +111,6 @@ class EventLog:
                 for message, peers in (("member admitted", joined), ("member evicted", left)):
                     for peer in peers:
                         self._log_rate_limited(message, {"peer": peer.short})
-            case (
-                ProbeAnswered()
-                | JoinRequested()
-                | MessageReceived()
-                | MessageAnswered()
-                | ChannelChanged()
-                | ChannelReady()
-                | ChannelMerged()
-                | ChannelFound()
-                | StateSynced()
-                | UpdatesKept()
-                | UpdatesLost()
-                | SessionAnswered()
-                | RoutesChanged()
-                | TagsChanged()
-            ):
-                pass  # These are delivered to callers, not logged.
 
     def _log_link_refused(self, event: LinkRefused) -> None:
         if event.code is CloseCode.SELF:

@@ -39,7 +39,7 @@ class EventStreams:
     def open(self, kinds: tuple[type[Any], ...], troubles: Iterable[Trouble]) -> Stream[Any]:
         """Subscribe to mesh events of ``kinds``, or to all, starting with the current state."""
         if self._peers is None:
-            self._peers = self._engine.create_peer_status_tracker()
+            self._peers = PeerStatusTracker(self._engine.parts)
             self._schedule_timer()
         stream = Stream[Any]("call `events` again, which starts with the current state", self._loop)
         self._streams[stream] = kinds

@@ -101,14 +101,13 @@ def build_control_report(engine: Engine, counts: EventCounts) -> ControlReport:
 def build_data_path_report(
     engine: Engine,
     driver: Driver | None,
-    udp: UdpSocket | None,
+    udp: UdpSocket,
     port: FramePort | None,
     workers: WorkerPool | None,
 ) -> DataPathReport:
     """Report the frame, datagram and drop counters, the offloads and the workers."""
     counters = engine.counters
-    if udp is not None:
-        udp.count_overflow(engine.data_path)
+    udp.count_overflow(engine.data_path)
     if port is not None and (overflowed := port.overflowed):
         counters.drops[DropReason.TAP_QUEUE_FULL] = overflowed
     snooper = engine.data_path.forwarder.multicast.snooper
@@ -157,10 +156,10 @@ def build_fast_path_report(driver: Driver | None, disabled_reason: str) -> FastP
 
 
 def _describe_offloads(
-    driver: Driver | None, udp: UdpSocket | None, port: FramePort | None
+    driver: Driver | None, udp: UdpSocket, port: FramePort | None
 ) -> dict[str, str]:
     """Map each offload to "on", or to the reason why it is disabled."""
-    found = dict(udp.offloads) if udp is not None else {}
+    found = dict(udp.offloads)
     if isinstance(port, OffloadPort):
         found |= port.offloads
     if driver is not None:

@@ -49,7 +49,6 @@ class SampleSocket:
         self, name: str, index: int, program: bytes, capacity: int, *, promiscuous: bool
     ) -> None:
         """Open a socket that queues ``capacity`` samples, which must be a multiple of 256."""
-        self.index = index
         self._size_bytes = capacity * _SLOT_BYTES
         self._next_at = 0
         kind = socket.SOCK_RAW | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC

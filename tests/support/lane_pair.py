@@ -64,6 +64,6 @@ class LanePair:
         self.delivered[worker] += expand_runs(frames)
 
     def pop_delivered(self, worker: Worker) -> list[bytes]:
-        frames = [*self.delivered.pop(worker, ()), *worker.frames_to_deliver()]
+        frames = [*self.delivered.pop(worker, ()), *worker.data_path.frames_to_deliver()]
         self.delivered[worker] = []
         return frames

@@ -224,10 +224,6 @@ class Worker:
         self.data_path.transmitter.unanswered.clear()
         return self.data_path.datagrams_to_send()
 
-    def frames_to_deliver(self) -> Sequence[bytes]:
-        """Drain the frames queued for the local segment, in order."""
-        return self.data_path.frames_to_deliver()
-
     def next_deadline(self) -> float | None:
         return earliest(
             self._probe_timers.next_deadline(),

@@ -15,6 +15,7 @@ from meshnet.node.host.bridge_name import select_bridge
 from meshnet.node.host.network_state import HostNetwork
 from meshnet.ovs.stale_tunnels import remove_tunnels
 from meshnet.settings.options import NodeConfig
+from meshnet.troubles import join_names
 lazy from meshnet.linux.attachments import find_attachments
 lazy from meshnet.linux.firewall.host_firewall import list_own_kinds, remove_rules
 lazy from meshnet.linux.firewall.tables import INCREMENTAL_KINDS
@@ -59,8 +60,7 @@ def _remove_data_path(peer: PeerName) -> list[str]:
 
 def abbreviate_names(names: Sequence[str]) -> str:
     """Join the first few device names for a log line, and count the rest."""
-    more = len(names) - _MAX_NAMES
-    return ", ".join(names[:_MAX_NAMES]) + (f" and {more} more" if more > 0 else "")
+    return join_names(names, _MAX_NAMES)
 
 
 def remove_host_state(peer: PeerName) -> list[str]:
