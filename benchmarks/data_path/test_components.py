@@ -8,8 +8,7 @@ from pytest_benchmark.fixture import BenchmarkFixture
 from meshnet.core.discovery.rings import Rings
 from meshnet.core.switch.ethernet import DEFAULT_OVERLAY_MTU
 from meshnet.core.switch.switch import Switch
-from meshnet.core.topology.graph import LinkGraph
-from meshnet.core.topology.routes import RouteTable
+from meshnet.core.topology.routes import LinkGraph, RouteTable
 from meshnet.ids import PeerName
 from meshnet.wire.ciphers import CipherId
 from meshnet.wire.datagram import HEADER_BYTES, PartType, pack_part, parse_parts

@@ -5,10 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 from meshnet.aio.channel import Channel
-from meshnet.aio.channel_ids import build_channel_id
 from meshnet.aio.expiring_map import ExpiringMap, build_channel_name, check_ttl
 from meshnet.aio.expiry import Expiry
-from meshnet.aio.runtime import Runtime
+from meshnet.aio.runtime import Runtime, build_channel_id
 from meshnet.aio.shared_map import BYTES, Codec, Map
 from meshnet.crdt.orset import OrMap
 from meshnet.errors import ConfigError

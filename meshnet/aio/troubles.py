@@ -15,16 +15,16 @@ from typing import TYPE_CHECKING
 from meshnet._util.option_names import adapt_options
 from meshnet._util.ticks import compute_poll_delay
 from meshnet.aio import clock
-from meshnet.aio.net.overload import OverloadDetector
+from meshnet.aio.net.udp import UdpSocket
+from meshnet.core.engine.engine import Engine
 from meshnet.core.engine.symptoms import Symptoms
+from meshnet.errors import DropReason
 from meshnet.events import Event, LoopSuspected
 from meshnet.ids import format_mac
+from meshnet.ports import FramePort
 from meshnet.troubles import Trouble, TroubleTable
 
 if TYPE_CHECKING:
-    from meshnet.aio.net.udp import UdpSocket
-    from meshnet.core.engine.engine import Engine
-    from meshnet.ports import FramePort
     from meshnet.report import TroubleReport
 
 # The largest fraction of time that periodic runs of one slow check may take.
@@ -40,7 +40,48 @@ _LIBRARY_SOURCES = "mesh.", "fastpath"
 
 HealthCheck = Callable[[], Iterable[Trouble]]
 
+# The drop ratio that indicates overload. TCP's congestion control causes less loss than this.
+MAX_DROP_RATIO = 0.02
+# In a shorter window, a single burst could exceed the ratio.
+WINDOW_S = 4.0
+_MIN_DURATION_S = 30.0
+
 _log = logging.getLogger("meshnet")
+
+
+class OverloadDetector:
+    """Tracks the fraction of incoming packets that the kernel drops before the node reads them."""
+
+    def __init__(self, engine: Engine, udp: UdpSocket, port: FramePort | None) -> None:
+        self._engine = engine
+        self._udp = udp
+        self._port = port
+        self._sampled_at = clock.now()
+        self._previous = (0, 0)
+        self._drop_ratio = 0.0
+
+    def troubles(self) -> list[Trouble]:
+        """Return a ``too-slow`` health warning if the kernel drops too many incoming packets."""
+        now = clock.now()
+        if now - self._sampled_at >= WINDOW_S:
+            self._sampled_at = now
+            self._sample()
+        if self._drop_ratio <= MAX_DROP_RATIO:
+            return []
+        text = f"the node is overloaded: it drops {self._drop_ratio:.0%} of incoming packets"
+        advice = "Set --workers 2, or more if the host has more cores."
+        return [Trouble("too-slow", text, advice=advice, lasts_s=_MIN_DURATION_S)]
+
+    def _sample(self) -> None:
+        counters = self._engine.counters
+        self._udp.count_overflow(self._engine.data_path)
+        dropped = counters.drops[DropReason.RECEIVE_BUFFER_FULL]
+        dropped += self._port.overflowed if self._port is not None else 0
+        handled = counters.datagrams_received + counters.frames_sent
+        dropped_before, handled_before = self._previous
+        self._previous = dropped, handled
+        new_drops = dropped - dropped_before
+        self._drop_ratio = new_drops / max(1, new_drops + handled - handled_before)
 
 
 class SlowCheck:
@@ -88,15 +129,6 @@ class SlowCheck:
         for task in (self._running, self._queued):
             if task is not None:
                 task.cancel()
-
-
-async def run_slow_checks(checks: list[SlowCheck]) -> None:
-    """Run the slow health checks concurrently, and wait at most `CHECK_TIMEOUT_S` for them."""
-    tasks = {check.schedule(): check for check in checks}
-    if tasks:
-        _, late = await asyncio.wait(tasks, timeout=CHECK_TIMEOUT_S)
-        for task in late:
-            tasks[task].log_timeout()
 
 
 class Troubles:
@@ -184,7 +216,11 @@ class Troubles:
 
     async def look_anew(self) -> None:
         """Rerun the threaded health checks, so that resolved warnings clear, barring a timeout."""
-        await run_slow_checks(list(self._slow_checks.values()))
+        tasks = {check.schedule(): check for check in self._slow_checks.values()}
+        if tasks:
+            _, late = await asyncio.wait(tasks, timeout=CHECK_TIMEOUT_S)
+            for task in late:
+                tasks[task].log_timeout()
 
     async def _run_in_thread(self, source: str, find: HealthCheck) -> None:
         found = await asyncio.to_thread(self._run_check, source, find)

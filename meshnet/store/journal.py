@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import re
 import threading
 from collections.abc import Sequence
 from pathlib import Path
@@ -23,7 +24,7 @@ from meshnet._platform.files import (
     sync_data,
     sync_directory,
 )
-from meshnet.errors import LocalProtocolError, StateError
+from meshnet.errors import ConfigError, LocalProtocolError, StateError
 from meshnet.store import journal_format
 from meshnet.store.files import (
     commit_temp,
@@ -46,6 +47,10 @@ _DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
 # An extended attribute with a length that the journal has had on disk. It may lag, so it needs no
 # sync. It distinguishes a truncated journal from an append that a power failure has torn.
 _SYNCED_BYTES = "user.meshnet.synced"
+
+# The state files whose names have no dot. Future state files will have one.
+_RESERVED = ("identity", "journal", "lock", "snapshot")
+_NAME = re.compile(r"[a-z][a-z0-9-]{0,31}", re.ASCII)
 
 
 class _CorruptJournalError(StateError):
@@ -352,4 +357,18 @@ class FileJournal:
         return _CorruptJournalError(
             f"{path} is {problem}; restore {self._path.name} and {self._snapshot_path.name} in "
             f"{path.parent}, or remove both to start without their data"
+        )
+
+
+def is_journal_name(name: str) -> bool:
+    """Return True if ``name`` is valid for a feature's journal."""
+    return _NAME.fullmatch(name) is not None and name not in _RESERVED
+
+
+def check_journal_name(name: str) -> None:
+    """Raise ConfigError if ``name`` is not valid for a feature's journal."""
+    if not is_journal_name(name):
+        raise ConfigError(
+            f"invalid journal name {name!r}: expected up to 32 lower-case letters, digits "
+            f"and hyphens, starting with a letter, other than {', '.join(_RESERVED)}"
         )

@@ -24,9 +24,8 @@ from meshnet.ids import PeerName
 from meshnet.store.damage import keep_damaged
 from meshnet.store.files import create_directory, read_file, write_durably
 from meshnet.store.identity import IDENTITY_FILE, load_seed
-from meshnet.store.journal import FileJournal
+from meshnet.store.journal import FileJournal, check_journal_name
 from meshnet.store.journal_format import LOCKED_VERSION, VERSION, UnknownFormatError
-from meshnet.store.journal_names import check_journal_name
 from meshnet.store.owner import read_owner, write_owner
 from meshnet.store.pins import PINS_FILE, parse_pin_records
 from meshnet.store.target_notes import TARGET_NOTES_FILE, parse_target_notes

@@ -15,8 +15,8 @@ from meshnet.errors import StateError
 from meshnet.store.damage import DAMAGED_SUFFIX
 from meshnet.store.files import write_durably
 from meshnet.store.identity import IDENTITY_FILE, SPARE_FILE, read_seed
+from meshnet.store.journal import is_journal_name
 from meshnet.store.journal_format import JOURNAL_MAGIC, SNAPSHOT_MAGIC
-from meshnet.store.journal_names import is_journal_name
 from meshnet.store.pins import PINS_FILE
 from meshnet.store.state import lock_directory
 from meshnet.store.target_notes import TARGET_NOTES_FILE

@@ -17,9 +17,9 @@ from meshnet.testing.emulator import Conditions as Conditions
 from meshnet.testing.emulator import Network as Network
 from meshnet.testing.emulator import Transport as Transport
 from meshnet.testing.fakes.fast_path import MemoryFastPath as MemoryFastPath
+from meshnet.testing.fakes.frame_port import MemoryOffloadPort as MemoryOffloadPort
 from meshnet.testing.fakes.frame_port import MemoryPort as MemoryPort
-from meshnet.testing.fakes.journal import MemoryJournal as MemoryJournal
-from meshnet.testing.fakes.offload_port import MemoryOffloadPort as MemoryOffloadPort
+from meshnet.testing.fakes.state import MemoryJournal as MemoryJournal
 from meshnet.testing.fakes.state import MemoryState as MemoryState
 from meshnet.testing.isolation import isolate as isolate
 from meshnet.testing.laws import check_fragment_laws as check_fragment_laws

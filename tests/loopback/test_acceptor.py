@@ -8,7 +8,7 @@ import socket
 import pytest
 import uvloop
 
-from meshnet.aio.net.acceptor import MAX_BATCH, Acceptor
+from meshnet.aio.net.sockets import MAX_BATCH, Acceptor
 
 pytestmark = pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
 

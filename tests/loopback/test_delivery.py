@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from meshnet import Mesh, MeshConfig
-from meshnet.aio import delivery
+from meshnet.aio import replication
 from meshnet.core.gossip.channels.open_channel import OpenChannel
 from meshnet.errors import DeliveryError
 from support.former_release import LAST_RELEASE, environment_of, environment_of_release
@@ -148,6 +148,8 @@ def test_a_malformed_request_is_refused():
             version = {"name": "sessions", "type": "or-map", "sequence": "1"}
             for payload in b"\xff", b"[]", json.dumps({"versions": [version]}).encode():
                 with pytest.raises(DeliveryError, match="malformed"):
-                    await a._router.rpc.request(b.name, delivery.TOPIC, payload, 30, fail_fast=True)
+                    await a._router.rpc.request(
+                        b.name, replication.DELIVERY_TOPIC, payload, 30, fail_fast=True
+                    )
 
     asyncio.run(test())

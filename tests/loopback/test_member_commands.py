@@ -25,7 +25,7 @@ from meshnet.client import Client
 from meshnet.errors import ApiError
 from meshnet.features import members
 from meshnet.features.kubernetes import NODE_NAME
-from meshnet.http import exchange, server
+from meshnet.http import server
 from meshnet.ids import TRANSIENT
 from meshnet.settings.core import ADDRESS
 from meshnet.testing import MemoryState
@@ -297,7 +297,7 @@ async def test_only_a_privileged_local_client_makes_an_admin_sign(
         for path in paths:
             assert await site.call("b", "POST", f"{path}?host=a") == "forbidden"
             assert await site.call("b", "GET", path, host="a") == "method_not_allowed"
-        monkeypatch.setattr(exchange, "read_credentials", lambda _connection: (54321, 0))
+        monkeypatch.setattr(server, "read_credentials", lambda _connection: (54321, 0))
         for path in paths:
             assert await site.call("a", "POST", path) == "forbidden"
         assert await site.call("a", "GET", "/v1/members") == roster

@@ -12,8 +12,7 @@ from meshnet import Mesh, MeshConfig
 from meshnet.crdt import LwwMap
 from meshnet.errors import LocalProtocolError, StateError
 from meshnet.store.state import FileState
-from meshnet.testing.fakes.journal import MemoryJournal
-from meshnet.testing.fakes.state import MemoryState
+from meshnet.testing.fakes.state import MemoryJournal, MemoryState
 from meshnet.types import Engine
 from support.polling import until
 

@@ -5,8 +5,8 @@ import asyncio
 
 import pytest
 
-from meshnet.aio.net import overload as overload_module
-from meshnet.aio.net.overload import OverloadDetector
+from meshnet.aio import troubles
+from meshnet.aio.troubles import OverloadDetector
 from meshnet.testing import MemoryPort
 from support.local_mesh import local_mesh
 
@@ -15,7 +15,7 @@ from support.local_mesh import local_mesh
 def test_overload_is_reported_by_kernel_drop_ratio(
     monkeypatch: pytest.MonkeyPatch, missed: int, is_overloaded: bool
 ) -> None:
-    monkeypatch.setattr(overload_module, "WINDOW_S", 0.0)
+    monkeypatch.setattr(troubles, "WINDOW_S", 0.0)
 
     async def test() -> None:
         port = MemoryPort()

@@ -8,7 +8,7 @@ import pytest
 PRELUDE = """
 import os, sys
 import meshnet.node.pod.__main__
-from meshnet.node.pod.forked import call_in_child
+from meshnet.node.pod.launcher import call_in_child
 from meshnet.node.pod.preparation import TroubleHandler, prepare_pod
 """
 

@@ -9,7 +9,7 @@ import pytest
 
 from meshnet import Mesh, MeshConfig
 from meshnet.aio.driver import name_watcher
-from meshnet.core.discovery.seeds import MAX_SEEDS, select_seeds
+from meshnet.core.discovery.targets import MAX_SEEDS, select_seeds
 from meshnet.ids import Endpoint, PeerName
 from support.polling import until
 

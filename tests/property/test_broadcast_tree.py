@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from meshnet.core.topology.broadcast_tree import CONVERGENCE_S, BroadcastTrees
-from meshnet.core.topology.graph import LinkGraph
+from meshnet.core.topology.routes import LinkGraph
 from meshnet.ids import PeerName
 from meshnet.testing.sim.convergence import compute_reference_routes
 

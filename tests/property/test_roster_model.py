@@ -10,7 +10,7 @@ from unittest import mock
 import pytest
 
 from meshnet.core.roster.decisions import build_eviction, find_invitations, redeem
-from meshnet.core.roster.outbox import Outbox
+from meshnet.core.roster.gate import Outbox
 from meshnet.core.roster.rules import Roster
 from meshnet.wire.crypto import blake2s
 from meshnet.wire.identity import Identity

@@ -17,8 +17,7 @@ from hypothesis.stateful import (
     rule,
 )
 
-from meshnet.core.topology.graph import LinkGraph
-from meshnet.core.topology.routes import MAX_HOPS, Route, RouteTable
+from meshnet.core.topology.routes import MAX_HOPS, LinkGraph, Route, RouteTable
 from meshnet.ids import PeerName
 from meshnet.testing.sim.convergence import compute_reference_routes
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from meshnet.core.engine.clone_guard import CHALLENGE_TIMEOUT_S
 from meshnet.core.engine.diagnostics import find_troubles
+from meshnet.core.engine.link_handler import CHALLENGE_TIMEOUT_S
 from meshnet.core.engine.symptoms import Symptoms
 from meshnet.core.topology.records import TOPOLOGY
 from meshnet.events import LinkLost, SessionLost

@@ -10,7 +10,7 @@ from meshnet.core.engine.diagnostics import find_troubles
 from meshnet.core.engine.explain import has_only_data_path
 from meshnet.core.engine.symptoms import Symptoms
 from meshnet.core.nat.messages import Offer, Reflect, Request, pack_message
-from meshnet.core.nat.punch_round import LAST_STEP
+from meshnet.core.nat.puncher import LAST_STEP
 from meshnet.errors import DropReason
 from meshnet.events import SessionLost, SessionMoved
 from meshnet.ids import Endpoint
@@ -203,7 +203,7 @@ def test_failing_attempts_pause_while_idle_and_resume_with_traffic() -> None:
 
 def test_masquerade_defeats_checks_with_the_default_ttl(monkeypatch) -> None:
     """This shows that the emulated masquerade has the behaviour that the TTL steps work around."""
-    monkeypatch.setattr("meshnet.core.nat.punch_round.STEP_TTLS", (0,) * LAST_STEP)
+    monkeypatch.setattr("meshnet.core.nat.puncher.STEP_TTLS", (0,) * LAST_STEP)
     hub, one, other = build_mesh(create_nats("masquerade", "masquerade"))
     hub.cluster.run_for(20.0)
     assert list_causes(one, other)[:2] == ["relayed", "nat_not_traversed"]

@@ -70,7 +70,7 @@ async def write_machine_id(directory):
 
 
 async def write_roster_marks(directory):
-    from meshnet.aio.members.persistence import RosterJournal
+    from meshnet.aio.members.service import RosterJournal
     from meshnet.core.roster.decisions import build_ephemeral_mark, build_release
     from meshnet.core.roster.rules import Roster
     from meshnet.wire.identity import Identity

@@ -4,7 +4,7 @@ import functools
 from collections.abc import Iterable
 
 from meshnet.core.engine.engine import Engine
-from meshnet.core.roster.outbox import Outbox
+from meshnet.core.roster.gate import Outbox
 from meshnet.core.roster.rules import Roster
 from meshnet.errors import CloseCode
 from meshnet.ids import PEER_NAME_BYTES, PeerName

@@ -1,14 +1,16 @@
-"""Creates the underlay's TCP and UDP sockets, with an optional fwmark for policy routing."""
+"""Creates the underlay's TCP and UDP sockets, with an optional fwmark, and accepts connections."""
 
 from __future__ import annotations
 
 import asyncio
 import errno
+import logging
 import random
 import socket
 from collections.abc import Callable
 
 from meshnet._platform import require_linux
+from meshnet._platform.loops import Readers
 from meshnet._platform.sockets import Socket, get_fwmark, open_socket, set_address_reuse, set_fwmark
 from meshnet.aio.net.udp import UdpSocket, compute_max_segments
 from meshnet.core.switch.ethernet import HEADER_BYTES as ETHERNET_BYTES
@@ -25,6 +27,14 @@ _IPV6_DISABLED_ERRNOS = (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL)
 # kernel subtracts from a device's GSO limit (MAX_TCP_HEADER + 1).
 _TCP_HEADERS_BYTES = 20 + 32
 _KERNEL_HEADERS_BYTES = 321
+
+# Bounds the time that a flood of connections takes from each loop iteration.
+MAX_BATCH = 16
+# The listener stays readable after these errors, so accepting pauses (accept(2)).
+_RESOURCE_ERRNOS = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
+_PAUSE_S = 0.5
+
+_log = logging.getLogger("meshnet")
 
 
 def compute_gso_max_bytes(overlay_mtu: int) -> int:
@@ -151,3 +161,67 @@ def _bind(host: str, port: int, kind: socket.SocketKind, option: str = "--listen
         }.get(error.errno or 0, f"{error.strerror}; see {option}")
         raise ListenError(f"cannot listen on {where}: {advice}") from error
     return bound
+
+
+class Acceptor:
+    """Serves a listening socket, with a protocol from ``create_protocol`` for each connection.
+
+    uvloop's server accepts one connection per loop iteration (``uv__server_io`` in libuv). An
+    iteration of an overloaded node takes a second or more, so the peers that join through it would
+    time out in the accept queue, redial, and keep the queue full of abandoned connections.
+    """
+
+    def __init__(
+        self,
+        listener: socket.socket,
+        create_protocol: Callable[[], asyncio.Protocol],
+        readers: Readers,
+    ) -> None:
+        self._listener = listener
+        self._create_protocol = create_protocol
+        self._loop = asyncio.get_running_loop()
+        self._readers = readers
+        self._opening: dict[asyncio.Task[object], socket.socket] = {}
+        self._resume_timer: asyncio.TimerHandle | None = None
+        self._is_failing = False
+
+    def start(self) -> None:
+        self._listener.setblocking(False)
+        self._readers.add_reader(self._listener.fileno(), self._accept_batch)
+
+    def close(self) -> None:
+        """Close the listener and the connections that have no protocol yet."""
+        if self._resume_timer is not None:
+            self._resume_timer.cancel()
+        if self._listener.fileno() >= 0:
+            self._readers.remove_reader(self._listener.fileno())
+            self._listener.close()
+        for task in self._opening:
+            task.cancel()
+
+    def _accept_batch(self) -> None:
+        for _ in range(MAX_BATCH):
+            try:
+                connection, _address = self._listener.accept()
+            except OSError as error:
+                if error.errno in _RESOURCE_ERRNOS:
+                    self._pause(error)
+                elif isinstance(error, BlockingIOError):
+                    self._is_failing = False
+                return
+            opening = self._loop.connect_accepted_socket(self._create_protocol, connection)
+            task = self._loop.create_task(opening)
+            self._opening[task] = connection
+            task.add_done_callback(self._finish_opening)
+
+    def _pause(self, error: OSError) -> None:
+        if not self._is_failing:
+            _log.warning("links cannot be accepted", extra={"reason": error.strerror})
+        self._is_failing = True
+        self._readers.remove_reader(self._listener.fileno())
+        self._resume_timer = self._loop.call_later(_PAUSE_S, self.start)
+
+    def _finish_opening(self, task: asyncio.Task[object]) -> None:
+        connection = self._opening.pop(task)
+        if task.cancelled() or task.exception() is not None:
+            connection.close()

@@ -25,10 +25,9 @@ from meshnet.core.switch.arp_proxy import ArpProxy, Neighbours
 from meshnet.core.switch.conflict_detector import ConflictDetector
 from meshnet.core.switch.ethernet import BROADCAST, MAC_BYTES
 from meshnet.core.switch.quarantine import Quarantine
-from meshnet.core.switch.storm import StormControl
+from meshnet.core.switch.storm import StormControl, is_unicast_ip
 from meshnet.core.switch.switch import Switch, Verdict
 from meshnet.core.switch.too_big import MtuEnforcer
-from meshnet.core.switch.unicast import is_unicast_ip
 from meshnet.core.timers import earliest
 from meshnet.errors import DropReason
 from meshnet.events import Event, FloodLimited, LoopSuspected

@@ -9,9 +9,8 @@ from meshnet.core.discovery.backoff import (
     compute_peer_full_backoff_s,
     random_fraction,
 )
-from meshnet.core.discovery.contacts import Contacts
 from meshnet.core.discovery.dial_queue import DialQueue
-from meshnet.core.discovery.target import DialFailure, DialPriority, Target, TargetState
+from meshnet.core.discovery.target import Contacts, DialFailure, DialPriority, Target, TargetState
 from meshnet.ids import PeerName
 from meshnet.ports import Rng
 

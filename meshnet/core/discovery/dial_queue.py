@@ -22,9 +22,8 @@ import math
 from collections.abc import Hashable
 
 from meshnet.core.discovery.backoff import MAX_DIAL_BACKOFF_S, MAX_DIALS_PER_S, compute_ceiling_s
-from meshnet.core.discovery.contacts import Contacts
 from meshnet.core.discovery.link_limits import EAGER_DIAL_LINKS
-from meshnet.core.discovery.target import DialPriority, Target, TargetState
+from meshnet.core.discovery.target import Contacts, DialPriority, Target, TargetState
 from meshnet.core.timers import Timers, earliest
 from meshnet.errors import CloseCode
 

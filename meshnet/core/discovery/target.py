@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+from collections.abc import Set as AbstractSet
 from typing import NamedTuple
 
 import attrs
@@ -172,3 +173,13 @@ class Target:
         # Drop the results of addresses that the peer no longer announces.
         for address in self.results.keys() - set(self.addresses):
             del self.results[address]
+
+
+@attrs.define(eq=False, repr=False)
+class Contacts:
+    """The linked and reachable peers. `Targets` writes them; `DialQueue` and `DialDelays` read."""
+
+    linked: dict[PeerName, float] = attrs.field(factory=dict)
+    """The linked peers, each with the time its link was established."""
+    reachable: AbstractSet[PeerName] = frozenset()
+    """The peers that are reachable, directly or via relays."""

@@ -7,15 +7,15 @@ discovered peers.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator
 from collections.abc import Set as AbstractSet
 
 from meshnet._util.hostnames import is_ip_address
-from meshnet.core.discovery.contacts import Contacts
 from meshnet.core.discovery.dial_delays import FAST_RETRIES, DialDelays
 from meshnet.core.discovery.dial_queue import MAX_DIALS, DialQueue
-from meshnet.core.discovery.seeds import MAX_SEEDS, select_seeds
 from meshnet.core.discovery.target import (
+    Contacts,
     DialFailure,
     DialPriority,
     Target,
@@ -25,9 +25,13 @@ from meshnet.core.discovery.target import (
 from meshnet.errors import CloseCode
 from meshnet.ids import Endpoint, PeerName, join_host_port
 from meshnet.ports import Rng
+from meshnet.wire.crypto import blake2b
 
 # Re-resolve a name that pointed to this host after this long; hosts often share one list of names.
 OURSELVES_DELAY_S = 300.0
+
+# Even if half of the addresses are dead, 99.6 % of the hosts select a live one.
+MAX_SEEDS = 8
 
 
 class Targets:
@@ -409,3 +413,17 @@ class Targets:
             del configured[target.id]
             if not configured:
                 del self._configured_by_peer[target.peer]
+
+
+def select_seeds(our_name: PeerName, addresses: Collection[Endpoint]) -> list[Endpoint]:
+    """Return the *seeds* among a name's addresses. One address of each family is a single host.
+
+    A name may stand for a group of hosts, which must form one mesh whatever the order of the DNS
+    answers. Each ranks the addresses by rendezvous hashing, so the links form a random graph. That
+    graph is connected with high probability, has no hub, and changes little when the name gains or
+    loses an address.
+    """
+    family_sizes = Counter(each.is_ipv6 for each in addresses)
+    group = [each for each in addresses if family_sizes[each.is_ipv6] > 1]
+    group.sort(key=lambda each: blake2b(our_name + each.host.encode(), b"meshnet-seed"))
+    return group[:MAX_SEEDS]

@@ -14,11 +14,13 @@ from meshnet.core.engine.components import Components
 from meshnet.core.engine.departures import compute_expiry
 from meshnet.core.engine.explain import (
     describe_forced_tcp,
+    explain_nat,
     explain_peer,
     explain_target,
     list_attempts,
+    list_checks,
+    report_nat,
 )
-from meshnet.core.engine.explain_nat import explain_nat, list_checks, report_nat
 from meshnet.core.engine.queries import Queries
 from meshnet.core.links.link import Link
 from meshnet.core.multicast.directory import GroupList

@@ -20,8 +20,8 @@ from meshnet.core.discovery.target import DialPriority
 from meshnet.core.discovery.targets import Targets
 from meshnet.core.links.link import Link
 from meshnet.core.links.manager import LinkManager
-from meshnet.core.topology.graph import find_present_peers
 from meshnet.core.topology.records import PeerRecord, pack_endpoint, read_endpoint
+from meshnet.core.topology.routes import find_present_peers
 from meshnet.errors import CloseCode
 from meshnet.ids import PEER_NAME_BYTES, TRANSIENT, Endpoint, PeerName
 from meshnet.ports import Rng

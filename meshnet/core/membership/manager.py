@@ -13,8 +13,8 @@ from meshnet.core.gossip.state.removals import PERMANENT_CHANNELS
 from meshnet.core.gossip.sync.exchange import Gossip
 from meshnet.core.membership.leases import Leases
 from meshnet.core.switch.mac_owners import MACS
-from meshnet.core.topology.graph import find_present_peers
 from meshnet.core.topology.records import TOPOLOGY, PeerRecord
+from meshnet.core.topology.routes import find_present_peers
 from meshnet.errors import LocalProtocolError
 from meshnet.ids import ChannelId, PeerName
 

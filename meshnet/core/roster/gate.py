@@ -15,7 +15,6 @@ import attrs
 from meshnet.core.links.link import Link, LinkId
 from meshnet.core.links.manager import LinkManager
 from meshnet.core.roster.decisions import check_join
-from meshnet.core.roster.outbox import Outbox
 from meshnet.core.roster.rules import MAX_OWN_ADMISSIONS, Roster, RosterChange
 from meshnet.errors import AuthenticationError, CloseCode
 from meshnet.events import JoinRequested, MembersChanged
@@ -23,9 +22,19 @@ from meshnet.ids import PeerName
 from meshnet.wire.crypto import HASH_BYTES, blake2s
 from meshnet.wire.cursor import MalformedError
 from meshnet.wire.link import ROSTER
-from meshnet.wire.messages import MessageType, parse_batch
-from meshnet.wire.roster import MAX_RECORD_BYTES, Record, parse_record
+from meshnet.wire.messages import MessageType, pack_batch, parse_batch
+from meshnet.wire.roster import (
+    MAX_RECORD_BYTES,
+    Admission,
+    Eviction,
+    Invitation,
+    Lock,
+    Promotion,
+    Record,
+    parse_record,
+)
 from meshnet.wire.roster_messages import (
+    MAX_BATCH_BYTES,
     Join,
     JoinRefusal,
     RosterMessage,
@@ -48,6 +57,77 @@ MAX_REFUSALS = 8
 # The queued messages that a link sends between two timer steps, so that backpressure can apply.
 _BURST_MESSAGES = 16
 _NO_OWNER = "the other end does not enforce the roster (--owner)"
+
+Message = tuple[RosterMessage, bytes]
+
+# A receiver drops a record that does not count yet, and enforces a lock at once. It must also
+# never see a promotion or an admission without the eviction that ends it.
+_ORDER = (Promotion, Eviction, Invitation, Admission, Lock)
+_LENGTH_BYTES = 2
+
+
+class Outbox:
+    """One link's queue of records, in order of dependency, and of the messages that follow them.
+
+    It holds references to stored records, so a peer that does not read costs little memory.
+    """
+
+    def __init__(self, owner_name: PeerName) -> None:
+        self._owner_name = owner_name
+        self._records: dict[bytes, Record] = {}
+        self._batch: deque[Record] = deque()
+        """The records that are being sent, in order."""
+        self._offset = 0
+        """The bytes of the first of those that were sent as parts."""
+        self.messages: deque[Message] = deque()
+        """The messages to send after all records."""
+
+    def __bool__(self) -> bool:
+        return bool(self._records or self._batch or self.messages)
+
+    def add(self, records: Iterable[Record]) -> None:
+        self._records |= {record.id: record for record in records}
+
+    def replace(self, records: Iterable[Record]) -> None:
+        """Queue only ``records``, after the rest of a record that is partly sent."""
+        self._batch = deque([self._batch[0]] if self._offset else [])
+        self._records = {record.id: record for record in records}
+        self.messages.clear()
+
+    def add_ids(self, ids: Iterable[bytes]) -> None:
+        """Queue the IDs or bucket digests of this host's records, which requests all others."""
+        packed = b"".join(ids)
+        for at in range(0, len(packed) + 1, MAX_BATCH_BYTES):
+            body = packed[at : at + MAX_BATCH_BYTES]
+            is_full = len(body) == MAX_BATCH_BYTES
+            self.messages.append((RosterMessage.IDS if is_full else RosterMessage.LAST_IDS, body))
+
+    def pop(self) -> Message:
+        """Return the next message. The queue must not be empty."""
+        if not self._batch:
+            self._batch.extend(sorted(self._records.values(), key=self._rank))
+            self._records = {}
+        if not self._batch:
+            return self.messages.popleft()
+        batch, free_bytes = [], MAX_BATCH_BYTES
+        while self._batch and (free_bytes := free_bytes - len(self._batch[0].raw)) >= _LENGTH_BYTES:
+            batch.append(self._batch.popleft().raw)
+            free_bytes -= _LENGTH_BYTES
+        return (RosterMessage.RECORDS, pack_batch(batch)) if batch else self._pop_part()
+
+    def _pop_part(self) -> Message:
+        raw, start = self._batch[0].raw, self._offset
+        self._offset += MAX_BATCH_BYTES
+        if self._offset < len(raw):
+            return RosterMessage.PART, raw[start : self._offset]
+        self._batch.popleft()
+        self._offset = 0
+        return RosterMessage.LAST_PART, raw[start:]
+
+    def _rank(self, record: Record) -> int:
+        if record.signer == self._owner_name and isinstance(record.body, Eviction):
+            return -1
+        return _ORDER.index(type(record.body))
 
 
 class _Phase(enum.Enum):

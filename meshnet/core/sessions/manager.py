@@ -21,10 +21,9 @@ from meshnet.core.datapath.datapath import Datagram, DataPath
 from meshnet.core.sessions.establishment import Rekeyer, SessionEstablisher
 from meshnet.core.sessions.failure_detector import FailureDetector
 from meshnet.core.sessions.handshakes import Handshakes
-from meshnet.core.sessions.known_peers import KnownPeer, KnownPeers
 from meshnet.core.sessions.path_selector import PathSelector
 from meshnet.core.sessions.peer_state import PeerState
-from meshnet.core.sessions.peer_table import PeerTable, SessionSignals, Task
+from meshnet.core.sessions.peer_table import KnownPeer, KnownPeers, PeerTable, SessionSignals, Task
 from meshnet.core.sessions.prober import Prober
 from meshnet.core.sessions.teardown import SessionTeardown
 from meshnet.core.sessions.trusted_path import TrustedPathFinder

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from meshnet.core.datapath.datapath import DataPath
 from meshnet.core.sessions.establishment import PATH_CHECK_S
-from meshnet.core.sessions.known_peers import KnownPeers
 from meshnet.core.sessions.path_quality import (
     BETTER_RELAY_S,
     MAX_HOLD_DOWN_S,
@@ -12,7 +11,7 @@ from meshnet.core.sessions.path_quality import (
     HoldDown,
 )
 from meshnet.core.sessions.peer_state import PeerState
-from meshnet.core.sessions.peer_table import PeerTable, Task
+from meshnet.core.sessions.peer_table import KnownPeers, PeerTable, Task
 from meshnet.core.sessions.teardown import ROUTE_PROPAGATION_S, SessionTeardown
 from meshnet.core.topology.cost import COST_UNIT_S, HOP_COST, NO_UDP_COST
 from meshnet.errors import DropReason

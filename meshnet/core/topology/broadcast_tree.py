@@ -14,8 +14,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable
 
-from meshnet.core.topology.graph import LinkGraph
-from meshnet.core.topology.routes import RouteTable
+from meshnet.core.topology.routes import LinkGraph, RouteTable
 from meshnet.ids import PeerName
 
 # Time within which a link change reaches all peers.

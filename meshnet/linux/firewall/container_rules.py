@@ -18,6 +18,7 @@ from meshnet.linux.firewall.stale_flows import ADDRESS_BYTES, NatState
 from meshnet.linux.firewall.tables import (
     HALF_CLOSED_TIMEOUT,
     IP_FAMILIES,
+    OUTSIDER_DSCP,
     Ruleset,
     Set,
     Table,
@@ -130,6 +131,19 @@ chain from_outside {{
 """
 _PORT, _NAME = ("inet_proto", "inet_service"), ("ifname",)
 LOOPBACK = {4: "127.0.0.0/8", 6: "::1"}
+
+# A destination in the overlay before DNAT is a VIP, whose rules belong to the balancer. The
+# operator's own source NAT comes first.
+_REMOTE_TARGETS = """
+chain mark_remote_targets {{
+  type filter hook postrouting priority srcnat - 5;
+  ct status dnat ct direction original meta iif != 0 {is_remote} ip dscp set {dscp}
+}}
+chain remote_targets {{
+  type nat hook postrouting priority srcnat + 6;
+  ct status dnat {is_remote} masquerade
+}}
+"""
 
 
 class Containers(NamedTuple):
@@ -247,3 +261,23 @@ def build_reflection_table(id_: TableId, set_: str, ports: Iterable[bytes]) -> T
     """Build a chain that keeps these packed ports in hairpin mode from getting their own floods."""
     pairs = Set(set_, _NAME * 2, {port * 2: b"" for port in ports})
     return Table(id_, _REFLECTIONS.format(ports=set_), (pairs,))
+
+
+def build_dnat_tables(host: Interfaces, unmasqueraded: Sequence[Network]) -> Iterator[Table]:
+    """Yield the table for a host with IPv4 NAT rules. ``unmasqueraded`` clients are exempt.
+
+    An operator's DNAT rule may lead to a container on another host, which would reply through its
+    own gateway, past this host's conntrack entry. The host therefore masquerades the client, and
+    marks its packets so that a policy does not take them for the host's own. IPv6 has no such mark.
+    """
+    if overlay := host.list_networks(4):
+        fields = build_matches(host, 4, ())
+        exempt = [*overlay, *(each for each in unmasqueraded if each.version == 4)]
+        is_remote = (
+            f'oifname "{host.overlay.name}" {fields["to_overlay"]} ip daddr != @masqueraded '
+            f"ip saddr != {format_networks(exempt)} "
+            f"ct original ip daddr != {format_networks(overlay)}"
+        )
+        chains = _REMOTE_TARGETS.format(is_remote=is_remote, dscp=OUTSIDER_DSCP)
+        sets = (Set("masqueraded", ("ipv4_addr",), {}),)
+        yield Table(build_table_id("ip", NAT, host.overlay.name), chains, sets)

@@ -22,8 +22,7 @@ from meshnet.linux.firewall import (
     iptables,
     nftables,
 )
-from meshnet.linux.firewall.container_rules import build_timeout_table
-from meshnet.linux.firewall.dnat_rules import build_dnat_tables
+from meshnet.linux.firewall.container_rules import build_dnat_tables, build_timeout_table
 from meshnet.linux.firewall.incremental.writer import GenerationDetector, ModelWriter
 from meshnet.linux.firewall.interfaces import Interfaces
 from meshnet.linux.firewall.isolation_rules import (

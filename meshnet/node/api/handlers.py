@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+import re
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 
@@ -11,11 +13,13 @@ from meshnet.aio.config import MAX_PEERS, parse_peer
 from meshnet.aio.mesh import Mesh
 from meshnet.aio.polling import poll_until
 from meshnet.aio.tasks import iter_cooperatively
-from meshnet.errors import ConfigError
+from meshnet.errors import ConfigError, LocalProtocolError
+from meshnet.events import MeshEvent, TroubleBegan, TroubleEnded
 from meshnet.http.messages import BAD_REQUEST, CONFLICT, NOT_FOUND, Refused, Request, Routes
-from meshnet.ids import PeerName, join_host_port
+from meshnet.http.streams import Feed
+from meshnet.ids import ChannelId, PeerName, join_host_port
 from meshnet.node.api.peer_lookup import find_hosts, reject_local_peer, reject_service, resolve_peer
-from meshnet.node.host_report import get_password_warnings
+from meshnet.settings.secret_files import check_passwords
 from meshnet.values import Value
 lazy from meshnet.node.configured_targets import ConfiguredTargets
 lazy from meshnet.report import Pong, Reloaded, RemovedReport, Report, ResetReport
@@ -23,6 +27,65 @@ lazy from meshnet.report import Pong, Reloaded, RemovedReport, Report, ResetRepo
 _MAX_PING_TIMEOUT_S = 5.0
 # An overloaded peer publishes a lost link within 5 s (`MAX_URGENT_BACKOFF_S`, and one recheck).
 _CONVERGENCE_TIMEOUT_S = 6.0
+
+# After this long without a subscriber, no client is expected to reconnect, so unsubscribe.
+_IDLE_TIMEOUT_S = 60.0
+# Omitted fields. The format of a change depends on the channel, so clients read the channel.
+_OMITTED_FIELDS = ("changes", "lasts_s")
+
+
+class EventPublisher:
+    """Relays mesh events to API clients, and unsubscribes from the mesh when it has been idle."""
+
+    def __init__(self, mesh: Mesh) -> None:
+        self._mesh = mesh
+        self._feed = Feed()
+        self._task: asyncio.Task[None] | None = None
+
+    async def subscribe(self, request: Request) -> object:
+        if self._task is None or self._task.done():
+            self._feed = Feed()
+            self._task = asyncio.create_task(self._publish(self._feed))
+        return self._feed.follow(request.last_event_id)
+
+    async def stop(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.gather(self._task, return_exceptions=True)
+
+    async def _publish(self, feed: Feed) -> None:
+        try:
+            # If this task falls behind, the feed closes; clients then reconnect and resync.
+            with contextlib.suppress(LocalProtocolError):
+                async for event in self._mesh.events():
+                    if feed.left_alone_s > _IDLE_TIMEOUT_S:
+                        break
+                    feed.tell(get_event_name(event), serialise_event(event))
+        finally:
+            feed.end()
+
+
+def get_event_name(event: MeshEvent) -> str:
+    """Return a mesh event's name in the API event stream, such as ``peer_reachable``."""
+    return re.sub(r"(?<!^)(?=[A-Z])", "_", type(event).__name__).lower()
+
+
+def serialise_event(event: MeshEvent) -> object:
+    """Convert a mesh event, or the health warning that it carries, to JSON-compatible values."""
+    return _as_json(event.trouble if isinstance(event, TroubleBegan | TroubleEnded) else event)
+
+
+def _as_json(value: object) -> object:
+    if isinstance(value, PeerName):
+        return str(value)
+    if isinstance(value, ChannelId):
+        return value.name
+    if isinstance(value, tuple):
+        return list(map(_as_json, value))
+    if isinstance(value, Value):
+        names = [name for name in value.__struct_fields__ if name not in _OMITTED_FIELDS]
+        return {name: _as_json(getattr(value, name)) for name in names}
+    return value
 
 
 class _NoParameters(Value):
@@ -202,7 +265,7 @@ class ApiHandlers:
             result = await self._reload_settings()
         except ConfigError as error:
             raise Refused(CONFLICT, f"reload rejected, nothing has changed: {error}") from None
-        warnings = result["warnings"] + get_password_warnings(self._mesh)
+        warnings = result["warnings"] + check_passwords(self._mesh.config.secrets)
         return {"unchanged": result["unchanged"], "warnings": warnings}
 
     async def _reset(self, request: Request) -> object:

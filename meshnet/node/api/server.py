@@ -22,8 +22,7 @@ from meshnet.node.host_report import build_node_report
 lazy from meshnet.aio.rpc import Question
 lazy from meshnet.http.messages import Routes
 lazy from meshnet.http.server import HttpServer
-lazy from meshnet.node.api.events import EventPublisher
-lazy from meshnet.node.api.handlers import ApiHandlers
+lazy from meshnet.node.api.handlers import ApiHandlers, EventPublisher
 lazy from meshnet.node.api.proxy import respond_or_proxy, serve_proxied_request
 lazy from meshnet.node.configured_targets import ConfiguredTargets
 lazy from meshnet.report import Reloaded, Report, ResetReport

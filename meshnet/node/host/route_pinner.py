@@ -35,8 +35,7 @@ from meshnet.linux.routing.route_filter import list_relevant_routes
 from meshnet.linux.routing.route_sync import describe_error
 from meshnet.linux.routing.routes import Route
 from meshnet.linux.watcher import ChangeWatcher
-from meshnet.node.host.network_state import MAX_ROUTES
-from meshnet.node.host.throttle import Throttle
+from meshnet.node.host.network_state import MAX_ROUTES, Throttle
 from meshnet.store.pins import MAX_PINS, add_pin_records, read_pin_records
 from meshnet.troubles import Trouble
 

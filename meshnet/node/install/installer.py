@@ -33,7 +33,7 @@ from meshnet.node.host.bridge_name import find_managed_bridge
 from meshnet.node.host.overlay_mtu import read_mtu_record
 from meshnet.node.install import identity, keep_open, membership, paths, weave
 from meshnet.node.install.arguments import load_config, parse_node_options
-from meshnet.node.install.bundle import Bundle, remove_replaced
+from meshnet.node.install.bundle import Bundle, Package, remove_replaced
 from meshnet.node.install.config_editor import (
     TomlValue,
     as_list,
@@ -50,7 +50,6 @@ from meshnet.node.install.file_plan import (
     diff_lines,
 )
 from meshnet.node.install.origin import find_other_build
-from meshnet.node.install.package import Package
 from meshnet.node.install.secret_input import (
     is_password_deleted,
     is_secret_change,
@@ -589,11 +588,8 @@ def _load_peer_name() -> PeerName:
     """Return this host's peer name, creating its identity if necessary. Raises StateError."""
     with contextlib.suppress(ApiError):
         return PeerName.parse(Client(paths.API).report()["name"])
-    state = FileState(paths.STATE_DIR, repair=True)
-    try:
+    with FileState(paths.STATE_DIR, repair=True) as state:
         return Identity.of_seed(state.identity_seed).name
-    finally:
-        state.close()
 
 
 def derive_address(network: Network, peer: PeerName) -> Interface:

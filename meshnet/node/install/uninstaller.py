@@ -29,9 +29,9 @@ from meshnet.linux.bridge import is_node_device, list_foreign_ports
 from meshnet.linux.links import list_links
 from meshnet.linux.netns import LOCK_DIR, LOCK_PATTERN
 from meshnet.node.install import bundle, identity, membership, paths
+from meshnet.node.install.bundle import is_package_being_removed
 from meshnet.node.install.config_editor import as_list, parse_settings
 from meshnet.node.install.disk import is_command_linked, read
-from meshnet.node.install.package import is_package_being_removed
 from meshnet.node.install.service import Service, detect_service
 from meshnet.node.install.summary import wait_for_connection
 from meshnet.node.reset import clean_up_peer

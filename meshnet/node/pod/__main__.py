@@ -16,8 +16,7 @@ signal.signal(signal.SIGTERM, lambda _number, _frame: sys.exit())
 from meshnet.errors import ConfigError, MeshError
 from meshnet.features.cni.reconciler import PluginReconciler
 from meshnet.node.logs import start_logging
-from meshnet.node.pod.forked import call_in_child
-from meshnet.node.pod.launcher import Launcher
+from meshnet.node.pod.launcher import Launcher, call_in_child
 from meshnet.node.pod.preparation import PROGRAM, TroubleHandler, prepare_pod
 from meshnet.settings.exit_status import EXIT_FAILURE, EXIT_USAGE, fail
 

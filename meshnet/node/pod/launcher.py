@@ -14,17 +14,21 @@ from __future__ import annotations
 import contextlib
 import json
 import logging
+import os
+import pickle
 import signal
+import sys
 import time
+import traceback
 from collections import deque
 from collections.abc import Callable, Mapping
 from pathlib import Path
+from typing import BinaryIO, NoReturn, cast
 
 from meshnet.client import Client
 from meshnet.errors import ApiError, MeshError, StateError
 from meshnet.features.ipam import HOST
 from meshnet.features.kubernetes.pod_layout import FORMER_CLUSTER_FILE, GRACE_PERIOD_S
-from meshnet.node.pod.forked import call_in_child
 from meshnet.node.pod.init import Child, Init
 from meshnet.node.pod.paths import get_marker_path
 from meshnet.node.pod.succession import Succession
@@ -404,3 +408,41 @@ def _describe_status(status: int) -> str:
 def _convert_status(status: int) -> int:
     """Return the container's exit status for a child's."""
     return EXIT_FAILURE if status < 0 else status
+
+
+def call_in_child[T](function: Callable[[], T]) -> T:
+    """Fork, call ``function``, and return its result. The caller must have only one thread.
+
+    Raises the function's MeshError, OSError or SystemExit, or ChildProcessError after a crash.
+    """
+    read_end, write_end = os.pipe()
+    with os.fdopen(read_end, "rb") as reader:
+        with os.fdopen(write_end, "wb") as writer:
+            pid = os.fork()
+            if pid == 0:
+                _run_child(function, writer)
+        pickled = reader.read()
+    if status := os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]):
+        raise ChildProcessError(f"a child process of the launcher failed with status {status}")
+    outcome = pickle.loads(pickled)
+    if isinstance(outcome, BaseException):
+        raise outcome
+    return cast("T", outcome)
+
+
+def _run_child(function: Callable[[], object], file: BinaryIO) -> NoReturn:
+    status = 1
+    try:
+        signal.set_wakeup_fd(-1)  # The parent would take the child's signals for its own.
+        try:
+            outcome = function()
+        except (MeshError, OSError, SystemExit) as error:
+            outcome = error
+        pickle.dump(outcome, file)
+        file.flush()
+        sys.stdout.flush()
+        status = 0
+    except Exception:
+        traceback.print_exc()
+    finally:
+        os._exit(status)  # The child must not unwind the launcher's stack, which stops the node.

@@ -34,8 +34,7 @@ from meshnet.ids import Endpoint, PeerName
 from meshnet.report import ConnectionReport
 from meshnet.testing.clock import Clock, Timer, TimeStandsStillError
 from meshnet.testing.emulator import Conditions, Fate, Network, Transport
-from meshnet.testing.fakes.journal import MemoryJournal
-from meshnet.testing.fakes.state import MemoryState
+from meshnet.testing.fakes.state import MemoryJournal, MemoryState
 from meshnet.testing.rng import SeededRng
 from meshnet.testing.sim.accounting import SentOnWire
 from meshnet.testing.sim.addressing import AddressTable

@@ -14,9 +14,9 @@ from meshnet.http.messages import Answer, Request, as_json
 from meshnet.http.server import HttpServer
 
 COVERS = (
-    "meshnet.http.exchange:Exchange._read_whole",
-    "meshnet.http.exchange:Exchange.send",
-    "meshnet.http.exchange:_build_request",
+    "meshnet.http.server:Exchange._read_whole",
+    "meshnet.http.server:Exchange.send",
+    "meshnet.http.server:_build_request",
     "meshnet.http.server:HttpServer._serve",
 )
 

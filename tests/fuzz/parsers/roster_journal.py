@@ -7,13 +7,13 @@ import asyncio
 from collections.abc import Iterator
 
 from fuzz.plan import Plan, pack_sized
-from meshnet.aio.members.persistence import JOURNAL_NAME, RosterJournal
+from meshnet.aio.members.service import JOURNAL_NAME, RosterJournal
 from meshnet.errors import StateError
 from meshnet.testing import MemoryState
 from support.rosters import BASE, OWNER, RECOVERY_KEY, build_roster, evict
 from support.samples import ALICE, BOB
 
-COVERS = ("meshnet.aio.members.persistence:RosterJournal.load",)
+COVERS = ("meshnet.aio.members.service:RosterJournal.load",)
 
 
 def check(data: bytes) -> None:

@@ -6,7 +6,7 @@ from functools import partial
 from unittest import mock
 
 from meshnet.aio.members import service
-from meshnet.aio.members.persistence import RosterJournal
+from meshnet.aio.members.service import RosterJournal
 from meshnet.aio.rpc import Question
 from meshnet.errors import DeliveryError
 from meshnet.wire.roster import Admission

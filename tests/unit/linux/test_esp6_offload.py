@@ -6,7 +6,7 @@ import os
 import pytest
 
 from meshnet.ids import PeerName
-from meshnet.linux.fastpath import esp6_offload, ipsec
+from meshnet.linux.fastpath import ipsec
 from meshnet.ports import EspKey, Seal
 
 RELEASE = os.uname().release
@@ -43,7 +43,7 @@ def test_outbound_key_needs_evidence_that_the_offload_is_absent(
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_bytes(content)
     requests = []
-    monkeypatch.setattr(esp6_offload, "_ROOT", tmp_path)
+    monkeypatch.setattr(ipsec, "_ROOT", tmp_path)
     monkeypatch.setattr(ipsec, "_send_batch", requests.extend)
     manager = ipsec.Ipsec(PeerName(bytes(16)), 6784)
 

@@ -8,7 +8,7 @@ import pytest
 
 from meshnet.errors import StateError
 from meshnet.ids import PeerName
-from meshnet.node.state_damage import find_damage_troubles
+from meshnet.node.host_report import find_damage_troubles
 from meshnet.store.identity import SPARE_FILE
 from meshnet.store.journal_format import HEADER_BYTES
 from meshnet.store.pins import add_pin_records

@@ -16,7 +16,7 @@ from meshnet.core.engine.engine import Engine
 from meshnet.core.gossip.state.merkle import EMPTY
 from meshnet.errors import StateError
 from meshnet.ids import POLICIES
-from meshnet.node.state_damage import find_disk_troubles
+from meshnet.node.host_report import find_disk_troubles
 from meshnet.store.identity import SPARE_FILE
 from meshnet.store.state import FileState
 

@@ -123,7 +123,7 @@ def test_lost_local_entries_are_recovered_in_batches(
         records = member.flush()
         tree = build_tree(kind, Origin(ALICE.name, 2), range(size), b"x")
         fragment = build_signed_fragment(ALICE, opened.id, tree, 2**50)
-        member.gossip.advance_sequence(opened.id, fragment.head.sequence)
+        member.gossip._signer.advance_sequence(opened.id, fragment.head.sequence)
         member.channels.recover(opened.id, fragment)
         with pytest.raises(StateError, match="loading"):
             member.update(opened, build_delta, "now", b"x", remove=False)
@@ -198,7 +198,7 @@ class Churn:
         elif act < 0.98:
             lost = build_tree(self.kind, Origin(ALICE.name, 2), range(3), text)
             fragment = build_signed_fragment(ALICE, self.opened.id, lost, 2**50 + self.sequence)
-            member.gossip.advance_sequence(self.opened.id, fragment.head.sequence)
+            member.gossip._signer.advance_sequence(self.opened.id, fragment.head.sequence)
             member.channels.recover(self.opened.id, fragment)
         else:
             member.flush(write_error=FULL if rng.random() < 0.5 else "")

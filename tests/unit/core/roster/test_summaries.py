@@ -4,7 +4,7 @@ from hashlib import blake2s
 
 import pytest
 
-from meshnet.core.roster.outbox import Outbox
+from meshnet.core.roster.gate import Outbox
 from meshnet.errors import CloseCode
 from meshnet.wire.roster import Record
 from meshnet.wire.roster_messages import RosterMessage, parse_ids

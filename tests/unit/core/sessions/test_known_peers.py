@@ -1,6 +1,6 @@
 """Lookup of reachable peers by name and by Noise static key."""
 
-from meshnet.core.sessions.known_peers import KnownPeer, KnownPeers
+from meshnet.core.sessions.peer_table import KnownPeer, KnownPeers
 from meshnet.core.topology.records import MANY_CHANNELS, Description, PeerRecord
 from meshnet.ids import PeerName
 from meshnet.wire.identity import Identity

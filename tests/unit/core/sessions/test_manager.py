@@ -14,10 +14,9 @@ from meshnet.core.sessions import handshakes
 from meshnet.core.sessions.establishment import HANDSHAKE_FALLBACK_S
 from meshnet.core.sessions.failure_detector import LOST_UNMEASURED_S
 from meshnet.core.sessions.handshakes import MAX_HANDSHAKE_BACKOFF_S, MIN_HANDSHAKE_BACKOFF_S
-from meshnet.core.sessions.known_peers import KnownPeers
 from meshnet.core.sessions.manager import SessionManager
 from meshnet.core.sessions.peer_state import LOSS_WINDOW_PROBES
-from meshnet.core.sessions.peer_table import Task
+from meshnet.core.sessions.peer_table import KnownPeers, Task
 from meshnet.core.sessions.prober import (
     KEEPALIVE_LATE_FALLBACK_S,
     KEEPALIVE_S,

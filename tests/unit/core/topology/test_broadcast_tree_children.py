@@ -1,7 +1,7 @@
 """Tests of `BroadcastTrees`: lazy computation, convergence and expiry."""
 
 from meshnet.core.topology.broadcast_tree import CONVERGENCE_S, BroadcastTrees
-from meshnet.core.topology.graph import LinkGraph
+from meshnet.core.topology.routes import LinkGraph
 from meshnet.ids import PeerName
 
 US, A, B, C, D = (PeerName(bytes(15) + bytes((number,))) for number in range(5))

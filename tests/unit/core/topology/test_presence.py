@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshnet.core.topology.graph import find_present_peers
+from meshnet.core.topology.routes import find_present_peers
 from meshnet.ids import PeerName
 
 US, A, B, C, D = (PeerName(bytes(15) + bytes((number,))) for number in range(5))

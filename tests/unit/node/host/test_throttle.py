@@ -1,6 +1,6 @@
 """Tests for throttling work that is slow on some hosts."""
 
-from meshnet.node.host.throttle import Throttle
+from meshnet.node.host.network_state import Throttle
 
 
 def create_throttle(took_s: float) -> Throttle:

@@ -14,7 +14,7 @@ import meshnet.__main__  # noqa: F401  # Registers all commands.
 from meshnet import generate_recovery_key
 from meshnet.cli.commands import cli
 from meshnet.errors import ConfigError
-from meshnet.node.install import commands, installer, lock, membership, paths
+from meshnet.node.install import commands, disk, installer, membership, paths
 from meshnet.node.install.arguments import parse_node_options
 from meshnet.node.install.bundle import Bundle
 from meshnet.node.install.file_plan import PlannedFile
@@ -101,13 +101,13 @@ def test_uninstall_needs_an_answer_or_yes(monkeypatch, options, is_terminal, typ
 
 def test_concurrent_runs_are_rejected(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr("os.geteuid", lambda: 0)
-    monkeypatch.setattr(lock, "LOCK", tmp_path / "lock")
-    with lock.hold_install_lock():
+    monkeypatch.setattr(disk, "LOCK", tmp_path / "lock")
+    with disk.hold_install_lock():
         for command in ("install", "uninstall"):
             done = CliRunner().invoke(cli, [command])
             assert isinstance(done.exception, ConfigError)
             assert "is running" in str(done.exception)
-    with lock.hold_install_lock():
+    with disk.hold_install_lock():
         pass
     assert list(tmp_path.iterdir()) == []
 

@@ -11,7 +11,7 @@ import pytest
 from meshnet.client import Client
 from meshnet.containers import plugin_launcher
 from meshnet.node.install import bundle, origin, paths
-from meshnet.node.install.package import Package
+from meshnet.node.install.bundle import Package
 
 SHIPPED = "[Service]\n"
 

@@ -7,7 +7,7 @@ import subprocess
 import pytest
 
 from meshnet.errors import ConfigError
-from meshnet.node.install.relocation import relocate
+from meshnet.node.install.bundle import relocate
 from support.prerequisites import require
 
 # These stand for the interpreter with its libpython, and for an extension module with its library.

@@ -801,7 +801,7 @@ def test_sequence_saturates_at_the_maximum() -> None:
         announces_link=lambda _writer, _peer: False,
         is_alive=lambda _peer: True,
     )
-    node.advance_sequence(ONE, MAX_SEQUENCE)
+    node._signer.advance_sequence(ONE, MAX_SEQUENCE)
     for _ in range(2):
         assert node.sign(ONE, EMPTY).head.sequence == MAX_SEQUENCE
 

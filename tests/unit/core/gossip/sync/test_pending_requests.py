@@ -4,7 +4,7 @@ import pytest
 
 from meshnet.core.gossip.state.codec import Entries, Nodes, parse_want
 from meshnet.core.gossip.state.merkle import EMPTY_DIGEST, MerkleTree
-from meshnet.core.gossip.sync.requests import PendingRequests
+from meshnet.core.gossip.sync.neighbour import PendingRequests
 from meshnet.ids import PeerName
 from meshnet.wire.messages import MessageType
 from support.gossip_net import CHANNELS, IDENTITIES, GossipNetwork

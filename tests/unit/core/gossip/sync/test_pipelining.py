@@ -9,8 +9,7 @@ from meshnet.core.gossip.state.codec import parse_nodes, parse_want
 from meshnet.core.gossip.state.merkle import MerkleTree
 from meshnet.core.gossip.sync import fetcher, tree_fetch
 from meshnet.core.gossip.sync.fetch_table import FETCH_TIME_SLICE_S
-from meshnet.core.gossip.sync.neighbour import MAX_FETCHES
-from meshnet.core.gossip.sync.requests import MAX_PATH_SHARE, MAX_WINDOW, FetchWindow
+from meshnet.core.gossip.sync.neighbour import MAX_FETCHES, MAX_PATH_SHARE, MAX_WINDOW, FetchWindow
 from meshnet.wire.cursor import MalformedError
 from meshnet.wire.messages import MessageType
 from support.gossip_net import CHANNELS, IDENTITIES, GossipNetwork

@@ -1,11 +1,12 @@
-"""Keeps other peers' frames from a host that is not ready for them."""
+"""The controls of a host over its data path: a gate for frames, and pinned MAC addresses."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 from meshnet.aio import clock
 from meshnet.core.engine.engine import Engine
+from meshnet.ids import PeerName
 
 
 class FrameGate:
@@ -36,4 +37,28 @@ class FrameGate:
         is_change, self.reason, self._queues = reason != self.reason, reason, queues
         if is_change and (engine := self._get_engine()) is not None:
             self.apply(engine)
+            self._drain()
+
+
+class MacPins:
+    """The MAC addresses that belong to one peer, whatever is announced (wire.md section 6.8).
+
+    Pins that precede the mesh's start apply from the first frame.
+    """
+
+    def __init__(self, get_engine: Callable[[], Engine | None], drain: Callable[[], None]) -> None:
+        self.current: dict[bytes, PeerName] = {}
+        """The peer of each pinned address. Callers must not modify it."""
+        self._get_engine = get_engine
+        self._drain = drain
+
+    def update(self, pins: Mapping[bytes, PeerName | None]) -> None:
+        """Pin addresses to peers, or for None release them."""
+        for mac, peer in pins.items():
+            if peer is None:
+                self.current.pop(mac, None)
+            else:
+                self.current[mac] = peer
+        if pins and (engine := self._get_engine()) is not None:
+            engine.pin_macs(pins)
             self._drain()
