@@ -1,6 +1,6 @@
 """Ten years of daily deployments fit the limits, although tombstones are never collected.
 
-A deployment has five services and a policy. docs/guides/services.md states these figures.
+A deployment has five services and a policy. docs/internals/services.md states these figures.
 """
 
 import random
