@@ -1,10 +1,11 @@
-"""Makes pytest show the values of failed assertions in the tests that several tiers import."""
+"""Makes pytest show the values of failed assertions in the checks that several files import."""
 
 from functools import cache
 
 import pytest
 
 _MODULES = ("defaults", "diagnosis", "eviction", "fast_path", "survival")
+_MODULES += ("bulk", "plugin_networks", "pod_cluster", "senders")
 
 
 @cache

@@ -15,10 +15,9 @@ import pytest
 from meshnet.cli.lab.hosts import UNDERLAY_IPV4
 from meshnet.client import Client
 from meshnet.wire.fast_path import ESP_CIPHER_NAME
-from netns.data_path.test_flow_cache import POLICY, stopped
 from netns.fixtures.attaching import Site
 from netns.fixtures.balancing import create_service, list_addresses
-from netns.fixtures.cached import SERVER_PORT, Connection
+from netns.fixtures.cached import POLICY, SERVER_PORT, Connection, stopped
 from netns.fixtures.deployment import Deployment
 from netns.fixtures.fast_path import split_ip_frame, start_private_switch
 from netns.fixtures.policies import attach_labelled, post_policy, wait_in_force

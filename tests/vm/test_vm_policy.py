@@ -6,10 +6,10 @@ import pytest
 
 from netns.fixtures.attaching import Site
 from netns.fixtures.fast_path import VXLAN_PORT, split_ip_frame
+from netns.fixtures.pod_cluster import PodCluster, assert_verdicts
 from netns.fixtures.policies import DATA_PATHS
 from netns.fixtures.tools import Capture
 from netns.policy import test_churn as churn
-from netns.policy.test_oracle import PodCluster, assert_verdicts
 from support.matrix import deep_only
 from support.networkpolicy.cases import CASES, list_connections
 from vm.checks import assert_no_kernel_warning

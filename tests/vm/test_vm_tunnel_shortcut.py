@@ -12,10 +12,9 @@ from types import SimpleNamespace
 import pytest
 
 from meshnet.cli.lab.hosts import UNDERLAY_IPV4, Underlay
-from netns.data_path.test_flow_cache import POLICY
 from netns.fixtures.attaching import Site
 from netns.fixtures.balancing import create_service, list_addresses, start_hosts
-from netns.fixtures.cached import SERVER_PORT, Connection
+from netns.fixtures.cached import POLICY, SERVER_PORT, Connection
 from netns.fixtures.fast_path import VXLAN_PORT, split_ip_frame
 from netns.fixtures.policies import attach_labelled, post_policy, wait_for_data_path, wait_in_force
 from netns.fixtures.tools import Capture, assert_succeeds, get_mtu, wait_until_running

@@ -6,7 +6,7 @@ import pytest
 
 from meshnet.cli.lab.hosts import Underlay
 from netns.fixtures.attaching import AUTO, Site
-from netns.fixtures.plugins import get_netns_path, run_plugin
+from netns.fixtures.plugin_networks import cni, netavark
 from netns.fixtures.routing import PUBLISHED, call
 from netns.fixtures.tools import devices, get_mtu
 
@@ -18,38 +18,6 @@ TOO_LONG = "x" * 64
 def lab(tmp_path_factory, podman_socket):
     with Site(tmp_path_factory.mktemp("o")) as site:
         yield site, site.host(1, *AUTO)
-
-
-def call_plugin(host, program, request, *args, **variables):
-    """Run a plugin, which must succeed, and return its result and its warnings."""
-    result = run_plugin(host, program, request, *args, **variables)
-    assert result.returncode == 0, result
-    return json.loads(result.stdout or "null"), result.stderr
-
-
-def cni(host, box, command="ADD", **config):
-    config = {"cniVersion": "1.1.0", "name": "shop", "api": str(host.api)} | config
-    variables = {"CNI_CONTAINERID": f"c{box.pid}", "CNI_NETNS": get_netns_path(box)}
-    result, warnings = call_plugin(
-        host, "meshnet-cni", config, CNI_COMMAND=command, CNI_IFNAME="eth0", **variables
-    )
-    box.addresses = [ip["address"] for ip in result["ips"]] if result else ()
-    return result, warnings
-
-
-def netavark(host, box, network, aliases=(), **more):
-    options = {"api": str(host.api)} | network.get("options", {})
-    request = {
-        "container_id": f"db{box.pid:010}" + "0" * 52,
-        "container_name": f"c{box.pid}",
-        "network": {"name": "shop"} | network | {"options": options},
-        "network_options": {"interface_name": "eth0", "aliases": [*aliases, f"db{box.pid:010}"]},
-    }
-    result, warnings = call_plugin(
-        host, "meshnet-netavark", request | more, "setup", get_netns_path(box)
-    )
-    box.addresses = [ip["ipnet"] for ip in result["interfaces"]["eth0"]["subnets"]]
-    return result, warnings
 
 
 def find_route(box, address):

@@ -1,18 +1,15 @@
 """Bidirectional bulk transfers during rekeying, under loss and while another peer is stopped."""
 
 import contextlib
-import hashlib
-import os
 import signal
-import socket
 import time
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from meshnet.cli.lab.mesh import LabHost, LabMesh
 from meshnet.wire.key_lifetime import KeyLifetime
+from netns.fixtures.bulk import BLOCK_BYTES, MAX_STALL_S, receive, send
 from netns.fixtures.tools import (
     assert_succeeds,
     get_report,
@@ -24,45 +21,13 @@ from netns.fixtures.tools import (
 from support.limits import report_measurement
 from support.matrix import IS_DEEP, deep_only
 
-BLOCK_BYTES = 1 << 20
 BLOCKS_EACH_WAY = 10_000 if IS_DEEP else 1000
 BLOCKS_WITH_STOPPED_PEER = 200
 # Sent before measuring, so that buffers and caches reach their steady-state size.
 WARM_UP_BLOCKS = 200
 REKEY_S = 5.0
 MAX_REKEY_INTERVAL_S = REKEY_S + KeyLifetime(REKEY_S).jitter_s
-MAX_STALL_S = 1.0
 MAX_GROWTH_BYTES = 4 * 1024 * 1024
-
-
-def blocks(count: int) -> Iterator[bytes]:
-    """Generate ``count`` distinct blocks cheaply, by numbering one random block."""
-    random = os.urandom(BLOCK_BYTES - 8)
-    return (number.to_bytes(8, "big") + random for number in range(count))
-
-
-def send(connection: socket.socket, count: int) -> bytes:
-    """Send ``count`` blocks, wait until the receiver closes, and return their digest."""
-    digest = hashlib.blake2b()
-    with connection:
-        for block in blocks(count):
-            digest.update(block)
-            connection.sendall(block)
-        connection.shutdown(socket.SHUT_WR)
-        assert connection.recv(1) == b"", "expected EOF from the receiver"
-    return digest.digest()
-
-
-def receive(connection: socket.socket) -> tuple[bytes, float]:
-    """Read until EOF; return the data's digest and the longest stall in seconds."""
-    digest, longest_s, buffer = hashlib.blake2b(), 0.0, bytearray(BLOCK_BYTES)
-    with connection:
-        last = time.monotonic()
-        while size := connection.recv_into(buffer):
-            digest.update(memoryview(buffer)[:size])
-            now = time.monotonic()
-            longest_s, last = max(longest_s, now - last), now
-    return digest.digest(), longest_s
 
 
 def exchange(one: LabHost, other: LabHost, count: int, *, is_ipv6: bool = False) -> float:

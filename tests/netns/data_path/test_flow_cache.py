@@ -3,7 +3,6 @@
 import contextlib
 import itertools
 import os
-import signal
 import socket
 import struct
 import time
@@ -22,7 +21,7 @@ from meshnet.linux.flow_cache.ports import Ports
 from meshnet.linux.shaping import limit_rate
 from netns.fixtures.attaching import AUTO, Site
 from netns.fixtures.balancing import create_service, list_addresses, start_hosts
-from netns.fixtures.cached import SERVER_PORT, Connection
+from netns.fixtures.cached import POLICY, SERVER_PORT, Connection, stopped
 from netns.fixtures.policies import attach_labelled, post_policy, wait_for_data_path, wait_in_force
 from netns.fixtures.tools import (
     Capture,
@@ -46,11 +45,6 @@ from support.view_client import run_view
 
 pytestmark = pytest.mark.usefixtures("podman_socket", "requires_cache")
 
-POLICY = """
-[servers]
-select = "tier=server"
-accept = [{ from = "tier=client", ports = [8080, "8080/udp"] }]
-"""
 CLOSED_POLICY = '[servers]\nselect = "tier=server"\naccept = []'
 # kube-proxy has such a rule.
 DROP_INVALID = "ct state invalid drop"
@@ -90,16 +84,6 @@ def foreign_rule(host, rule, hook="forward", family="inet"):
         yield
     finally:
         assert_succeeds(host.namespace.run("nft", f"delete table {family} other"))
-
-
-@contextlib.contextmanager
-def stopped(host):
-    """Stop the node's process, so that only the kernel can react to a change."""
-    host.process.send_signal(signal.SIGSTOP)
-    try:
-        yield
-    finally:
-        host.process.send_signal(signal.SIGCONT)
 
 
 def run_tc(host, arguments):

@@ -15,7 +15,7 @@ import pytest
 from meshnet.cli.lab.mesh import LabHost, LabMesh
 from meshnet.report import WorkerReport
 from meshnet.wire.datagram import HEADER, DatagramType
-from netns.data_path.test_bulk import MAX_STALL_S, receive, send
+from netns.fixtures.bulk import MAX_STALL_S, receive, send
 from netns.fixtures.tools import (
     Capture,
     Datagram,

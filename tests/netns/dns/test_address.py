@@ -11,10 +11,10 @@ import pytest
 
 from meshnet.cli.lab.hosts import Underlay
 from meshnet.features.dns.rules import build_dns_table_id
-from netns.containers.test_plugin_options import cni, netavark
 from netns.fixtures.attaching import AUTO, Site
 from netns.fixtures.firewalls import attach_with_published_port, connects, resolves
 from netns.fixtures.naming import RESOLV_CONF, Container, build_with_musl, find_skip_reason
+from netns.fixtures.plugin_networks import cni, netavark
 from netns.fixtures.tools import Capture, tcp_connection, udp_socket, wait_until
 from support.view_failures import read_failed_lookups
 

@@ -9,9 +9,8 @@ import dns.rcode
 import pytest
 
 from netns.fixtures.attaching import AUTO, CURRENT_RELEASE
-from netns.fixtures.naming import find_skip_reason
+from netns.fixtures.naming import attach_container, find_skip_reason
 from netns.fixtures.tools import udp_socket, wait_until
-from netns.install.test_upgrade import attach_container
 from support.former_release import LAST_RELEASE
 from support.matrix import deep_only
 

@@ -6,7 +6,7 @@ import pytest
 
 from meshnet.cli.lab.hosts import Underlay
 from netns.fixtures.attaching import AUTO, CURRENT_RELEASE
-from netns.fixtures.naming import Container, find_skip_reason
+from netns.fixtures.naming import attach_container, find_skip_reason
 from netns.fixtures.standing import CONTINUES, Route, Standing
 from netns.fixtures.tools import Transfer, pings, wait_until, wait_until_equal
 from support.former_release import LAST_RELEASE
@@ -16,13 +16,6 @@ pytestmark = pytest.mark.skipif(bool(find_skip_reason()), reason=find_skip_reaso
 
 STATIC_ADDRESS = "10.32.7.7"
 STATIC_RECORDS = {"printer": "192.168.5.1", "scanner": "192.168.5.2"}
-
-
-def attach_container(site, host, name, *addresses):
-    container = Container(site)
-    result = host.run_json("attach", str(container.pid), *addresses, "--name", name)
-    container.box.addresses = result["addresses"]
-    return container
 
 
 def describe_name(row):

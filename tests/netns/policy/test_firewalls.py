@@ -1,7 +1,6 @@
 """Beside another firewall, the first policy refuses only what it should, and blames no firewall."""
 
 import itertools
-import shutil
 import time
 
 import pytest
@@ -10,65 +9,23 @@ from meshnet.features.firewall.drop_detector import _read_counts
 from meshnet.linux.firewall.incremental.model import TableModel
 from meshnet.linux.firewall.probes import Target, build_counter_table
 from netns.fixtures.attaching import AUTO
-from netns.fixtures.docker import Docker
 from netns.fixtures.firewalls import (
-    FirewallHost,
+    NFT_DROP,
+    apply_remedies,
     find_firewall_troubles,
-    find_skip_reason,
     set_br_netfilter,
+    start_firewall,
 )
 from netns.fixtures.policies import DATA_PATHS, apply_policy, attach_labelled, wait_for_data_path
-from netns.fixtures.probes import TIMEOUT_S, Prober, list_probes
-from netns.fixtures.tools import assert_succeeds, in_namespace, wait_until
+from netns.fixtures.probes import Prober, list_probes
+from netns.fixtures.tools import in_namespace
 from support.matrix import deep_only, sample
 
 POLICY = '[db]\nselect = "service=db"\naccept = [{ from = "service=api" }]\n'
-DROPS = "iptables{0} -A FORWARD -j REJECT; ip6tables{0} -P FORWARD DROP"
-NFT_DROP = "table inet own { chain own { type filter hook forward priority -100; policy drop; }; }"
 FIREWALLS = ("iptables", "nftables", "iptables-legacy", "ufw", "firewalld", "docker")
 # In the first cases, the policy newly exposes bridged traffic to the firewall. The sample omits the
 # firewalls that are slow to start, as firewall/test_matrix.py applies a policy beside each.
 CASES = [(name, *rest) for rest in itertools.product((0, 1), DATA_PATHS) for name in FIREWALLS]
-
-
-def run(namespace, line):
-    return assert_succeeds(namespace.run("sh", "-ec", line))
-
-
-def start_firewall(site, name):
-    """Start a firewall on the first host, and return a function that runs a command line there."""
-    network = site.underlay.hosts[0]
-    if name in ("ufw", "firewalld"):
-        if reason := find_skip_reason():
-            pytest.skip(reason)
-        host = site.bare_host(1, FirewallHost)
-        host.enable(name)
-        return host.check_output
-    if not shutil.which("iptables") or (name == "docker" and not Docker.is_available()):
-        pytest.skip("no iptables or dockerd; `make test-system` fetches them")
-    if name == "docker":
-        run(network, "sysctl -w net.ipv4.ip_forward=0")
-        site.enter_context(Docker(network, site.directory))
-    elif name == "nftables":
-        network.nft(NFT_DROP)
-    elif name.endswith("legacy") and network.run("iptables-legacy", "-S").returncode:
-        pytest.skip("not on this machine: iptables-legacy, or its tables in the kernel")
-    else:
-        run(network, DROPS.format(name.removeprefix("iptables")))
-    return lambda line: run(network, line)
-
-
-def apply_remedies(host, shell):
-    """Run the commands that the node prints for the firewall, until it has no such trouble."""
-
-    def is_remedied():
-        host.call_api("POST", "firewall/check")
-        commands = {row["command"] for row in find_firewall_troubles(host).values()}
-        for command in commands:
-            shell(command)
-        return not commands
-
-    wait_until(is_remedied, TIMEOUT_S, "the end of the firewall's troubles")
 
 
 @deep_only(cases=["iptables-0-user"])

@@ -7,8 +7,8 @@ import pytest
 
 from meshnet.cli.lab.hosts import Underlay
 from meshnet.cli.lab.mesh import LabMesh
+from netns.fixtures.senders import SENDERS, Sender
 from netns.fixtures.tools import MARKER_BYTES, Capture, wait_until
-from netns.security.test_secrecy import SENDERS, Sender
 
 HOSTS = 5
 

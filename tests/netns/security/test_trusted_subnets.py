@@ -7,6 +7,7 @@ import pytest
 
 from meshnet.cli.lab.hosts import UNDERLAY_IPV4, UNDERLAY_IPV6
 from meshnet.cli.lab.mesh import LabMesh
+from netns.fixtures.senders import SENDERS, Sender, send_udp
 from netns.fixtures.tools import (
     MARKER_BYTES,
     Capture,
@@ -15,7 +16,6 @@ from netns.fixtures.tools import (
     running_mesh,
     wait_until,
 )
-from netns.security.test_secrecy import SENDERS, Sender, send_udp
 
 # With both address families trusted, the first session is already unencrypted.
 TRUST = ("--trusted-subnets", f"{UNDERLAY_IPV4},{UNDERLAY_IPV6}")

@@ -5,9 +5,8 @@ import pytest
 from meshnet.cli.lab.hosts import Underlay
 from netns.fixtures.attaching import AUTO
 from netns.fixtures.balancing import create_service, start_backend
-from netns.fixtures.firewalls import set_br_netfilter
+from netns.fixtures.firewalls import apply_remedies, set_br_netfilter, start_firewall
 from netns.fixtures.services import query_tcp, query_udp
-from netns.policy.test_firewalls import apply_remedies, start_firewall
 from support.matrix import sample
 
 

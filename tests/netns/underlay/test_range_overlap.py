@@ -16,7 +16,7 @@ from netns.fixtures.attaching import AUTO, Host
 from netns.fixtures.bare_host import COMMAND
 from netns.fixtures.naming import has_resolved, start_resolved
 from netns.fixtures.tools import assert_succeeds, pings, wait_until
-from netns.underlay.test_vpn import TIMEOUT_S, add_tunnel, configure, dump_routing, get_route
+from netns.fixtures.vpn import TIMEOUT_S, add_tunnel, configure, dump_routing, get_route
 from support.matrix import deep_only
 
 ROUTER, OTHER_ROUTER = Underlay.ipv4(3), "192.0.2.254"

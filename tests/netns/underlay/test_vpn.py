@@ -7,8 +7,8 @@ import pytest
 
 from netns.fixtures.attaching import AUTO, Site
 from netns.fixtures.tools import assert_succeeds, pings, wait_until
+from netns.fixtures.vpn import TIMEOUT_S, add_tunnel, configure, dump_routing, get_route
 
-TIMEOUT_S = 20
 TAILSCALE = (
     "rule add priority 5210 fwmark 0x80000/0xff0000 lookup main",
     "rule add priority 5250 fwmark 0x80000/0xff0000 unreachable",
@@ -28,35 +28,6 @@ VPNS = {
     ),
     "blackhole": ("route add blackhole default table 52", "rule add priority 2 lookup 52"),
 }
-
-
-def add_tunnel(namespace):
-    namespace.ip(
-        "link add vpn0 type veth peer name vpn1",
-        "link set vpn0 up",
-        "link set vpn1 up",
-        "addr add 100.70.0.2/32 dev vpn0",
-    )
-
-
-def configure(namespace, commands, families=("-4", "-6")):
-    for family in families:
-        for command in commands:
-            assert_succeeds(namespace.run("ip", family, *command.split()))
-
-
-def dump_routing(namespace):
-    """Return the policy rules, and the routes that nodes have added."""
-    listings = ("rule", "route show table all proto 109")
-    return [
-        namespace.run("ip", family, *words.split()).stdout
-        for family in ("-4", "-6")
-        for words in listings
-    ]
-
-
-def get_route(namespace, address):
-    return namespace.run("ip", "route", "get", address).stdout
 
 
 @pytest.fixture(scope="module")
