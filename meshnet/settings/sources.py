@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from pathlib import Path
 from typing import Any, Protocol
 
 from meshnet.errors import ConfigError, reason_of
@@ -90,7 +89,7 @@ def read_sources(
     in_environment = merge_values(_read_environment(early, environment))
     early_values = in_environment | merge_values(parse_early_options(arguments, early))
     path = early_values.get(CONFIG.name)
-    file = _read_file(path) if path is not None else None
+    file = SettingsFile(path) if path is not None else None
     features = tuple(load(early_values.get(FEATURE.name) or (file.get_features() if file else ())))
     table = collect_settings(features)
     try:
@@ -204,7 +203,3 @@ def _read_environment(
             value = convert_value(setting, text, f"{setting.variable}={text}")
         pairs.append((setting, value))
     return pairs
-
-
-def _read_file(path: Path) -> SettingsFile:
-    return SettingsFile(path)

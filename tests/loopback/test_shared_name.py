@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 import pytest
 
 from meshnet import Mesh, MeshConfig
-from meshnet.aio.driver import name_watcher
+from meshnet.aio.net import resolver
 from meshnet.core.discovery.targets import MAX_SEEDS, select_seeds
 from meshnet.ids import Endpoint, PeerName
 from support.polling import until
@@ -42,8 +42,8 @@ class Service:
 
 @pytest.fixture
 def create_service(monkeypatch):
-    monkeypatch.setattr(name_watcher, "MIN_REFRESH_S", 0.05)
-    monkeypatch.setattr(name_watcher, "MAX_LOOKUPS_PER_S", 1000)
+    monkeypatch.setattr(resolver, "MIN_REFRESH_S", 0.05)
+    monkeypatch.setattr(resolver, "MAX_LOOKUPS_PER_S", 1000)
 
     @asynccontextmanager
     async def create():

@@ -10,7 +10,7 @@ from meshnet.core.engine.symptoms import Symptoms
 from meshnet.core.gossip.state.fragments import sign_fragment
 from meshnet.core.gossip.state.merkle import MerkleTree
 from meshnet.core.membership import manager
-from meshnet.core.membership.absence_exchange import AbsenceExchange
+from meshnet.core.membership.manager import AbsenceExchange
 from meshnet.core.topology.records import MANY_CHANNELS, TOPOLOGY, Description, build_record_entries
 from meshnet.ids import Endpoint, PeerName
 from meshnet.testing import Cluster, Host

@@ -3,7 +3,7 @@
 import pytest
 
 from meshnet.core.gossip.channels.manager import ChannelManager
-from meshnet.core.gossip.sync.confirmations import Confirmations
+from meshnet.core.gossip.sync.exchange import Confirmations
 from meshnet.core.gossip.sync.snapshots import Snapshots
 from meshnet.core.roster.authority import ChannelAuthority
 from meshnet.crdt import OrMap

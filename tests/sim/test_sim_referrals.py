@@ -10,7 +10,7 @@ import pytest
 from meshnet.core.engine.config import EngineConfig
 from meshnet.core.engine.link_handler import LinkHandler
 from meshnet.core.links.referrals import REDIAL_INTERVAL_PER_PEER_S, Referrals
-from meshnet.core.membership.absence_exchange import AbsenceExchange
+from meshnet.core.membership.manager import AbsenceExchange
 from meshnet.core.switch.announce import build_gratuitous_arp
 from meshnet.crdt import LwwMap
 from meshnet.errors import CloseCode

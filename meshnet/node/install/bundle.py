@@ -32,7 +32,6 @@ from meshnet.linux import interpreter
 from meshnet.node.install import paths
 from meshnet.node.install.disk import read
 from meshnet.node.install.file_plan import choose_unit
-from meshnet.node.install.origin import record_origin
 from meshnet.node.install.paths import (
     BUNDLE_DIR,
     COMMAND,
@@ -79,6 +78,8 @@ _SPARE_STRING = re.compile(re.escape(_SEARCH_PATH) + rb"|__gmon_start__\0|_ITM_r
 _OPENSSL_PREFIX = re.compile(rb'OPENSSLDIR: "(?!/usr/|/etc/)(/[^"\0]{3,}/)ssl"')
 _OPENSSL_DIRECTORY = re.compile(rb'OPENSSLDIR: "([^"\0]+)"')
 _REMEDY = "install meshnet with a Python that uv has downloaded"
+
+_ORIGIN_NAME = "origin.json"
 
 
 class Bundle:
@@ -410,3 +411,56 @@ class Package:
 def is_package_being_removed() -> bool:
     """Return True if the package's prerm script runs this command. See dpkg(1), ENVIRONMENT."""
     return paths.IS_PACKAGED and os.environ.get("DPKG_MAINTSCRIPT_NAME") == "prerm"
+
+
+def record_origin(bundle_dir: Path) -> None:
+    """Record the running command and its code in a new bundle. Raises OSError."""
+    command = Path(sys.argv[0])
+    if command.name == paths.COMMAND.name and Path(sys.prefix) != paths.BUNDLE_DIR:
+        origin = {
+            "invocation": command.name if shutil.which("meshnet") == str(command) else str(command),
+            "command": str(command.absolute()),
+            "source": str(_PACKAGE),
+        }
+        (bundle_dir / _ORIGIN_NAME).write_text(json.dumps(origin), encoding="utf-8")
+
+
+def find_original_invocation() -> str | None:
+    """Return the command that installed the bundle, as the operator typed it; None if unknown."""
+    return _read_origin().get("invocation")
+
+
+def find_other_build() -> Path | None:
+    """Return the command of another build that the operator may have meant, if a bundle runs.
+
+    The bundle's command often precedes the others in PATH, so `meshnet install` would not upgrade.
+    """
+    if paths.IS_PACKAGED or Path(sys.prefix) != paths.BUNDLE_DIR:
+        return None
+    if paths.PACKAGE_DIR.is_dir():
+        return paths.PACKAGE_COMMAND
+    origin = _read_origin()
+    if not origin or not Path(origin["command"]).exists():
+        return None
+    is_same = _hash_modules(Path(origin["source"])) == _hash_modules(_PACKAGE)
+    return None if is_same else Path(origin["command"])
+
+
+def _read_origin() -> dict[str, str]:
+    try:
+        return dict(json.loads((paths.BUNDLE_DIR / _ORIGIN_NAME).read_text(encoding="utf-8")))
+    except OSError, ValueError:
+        return {}
+
+
+def _hash_modules(source: Path) -> bytes:
+    """Hash the Python modules below ``source``. Return no bytes if one is unreadable."""
+    digest = hashlib.blake2b()
+    try:
+        # A user may own the source, so root reads neither a FIFO nor a whole file at once.
+        for path in filter(Path.is_file, sorted(source.rglob("*.py"))):
+            with path.open("rb") as file:
+                hashlib.file_digest(file, lambda: digest)
+    except OSError:
+        return b""
+    return digest.digest()

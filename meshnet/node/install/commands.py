@@ -15,13 +15,13 @@ from meshnet.cli.render import Listing, add_row, show
 from meshnet.errors import ConfigError
 from meshnet.node.command import NodeOptionsHelp
 from meshnet.node.install.paths import IS_PACKAGED, PROGRAM
+lazy from meshnet.node.install.bundle import find_original_invocation
 lazy from meshnet.node.install.check_config import check_config as run_config_checks
 lazy from meshnet.node.install.check_host import check_host as run_host_checks
 lazy from meshnet.node.install.check_host import print_report
 lazy from meshnet.node.install.disk import hold_install_lock
 lazy from meshnet.node.install.installer import install as run_install
 lazy from meshnet.node.install.installer import read_join_command
-lazy from meshnet.node.install.origin import find_original_invocation
 lazy from meshnet.node.install.uninstaller import uninstall as run_uninstall
 
 _NODE_OPTIONS = f"{__name__}.options"

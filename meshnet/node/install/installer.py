@@ -33,7 +33,7 @@ from meshnet.node.host.bridge_name import find_managed_bridge
 from meshnet.node.host.overlay_mtu import read_mtu_record
 from meshnet.node.install import identity, keep_open, membership, paths, weave
 from meshnet.node.install.arguments import load_config, parse_node_options
-from meshnet.node.install.bundle import Bundle, Package, remove_replaced
+from meshnet.node.install.bundle import Bundle, Package, find_other_build, remove_replaced
 from meshnet.node.install.config_editor import (
     TomlValue,
     as_list,
@@ -49,7 +49,6 @@ from meshnet.node.install.file_plan import (
     choose_unit,
     diff_lines,
 )
-from meshnet.node.install.origin import find_other_build
 from meshnet.node.install.secret_input import (
     is_password_deleted,
     is_secret_change,

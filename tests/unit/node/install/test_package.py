@@ -10,7 +10,7 @@ import pytest
 
 from meshnet.client import Client
 from meshnet.containers import plugin_launcher
-from meshnet.node.install import bundle, origin, paths
+from meshnet.node.install import bundle, paths
 from meshnet.node.install.bundle import Package
 
 SHIPPED = "[Service]\n"
@@ -65,22 +65,22 @@ def test_bundle_names_the_command_of_another_build(
     for directory in (source, copy):
         directory.mkdir()
         (directory / "version.py").write_text("1")
-    assert origin.find_original_invocation() is None
+    assert bundle.find_original_invocation() is None
     monkeypatch.setattr(sys, "argv", [str(command), "install"])
-    monkeypatch.setattr(origin, "_SOURCE", source)
-    origin.record_origin(paths.BUNDLE_DIR)
+    monkeypatch.setattr(bundle, "_PACKAGE", source)
+    bundle.record_origin(paths.BUNDLE_DIR)
 
     monkeypatch.setattr(sys, "prefix", str(paths.BUNDLE_DIR))
-    monkeypatch.setattr(origin, "_SOURCE", copy)
-    assert origin.find_original_invocation() == str(command)
+    monkeypatch.setattr(bundle, "_PACKAGE", copy)
+    assert bundle.find_original_invocation() == str(command)
     os.mkfifo(source / "pipe.py")
-    assert origin.find_other_build() is None
+    assert bundle.find_other_build() is None
     (source / "version.py").write_text("2")
-    assert origin.find_other_build() == command
+    assert bundle.find_other_build() == command
     command.unlink()
-    assert origin.find_other_build() is None
+    assert bundle.find_other_build() is None
     paths.PACKAGE_DIR.mkdir()
-    assert origin.find_other_build() == paths.PACKAGE_COMMAND
+    assert bundle.find_other_build() == paths.PACKAGE_COMMAND
 
 
 @pytest.mark.parametrize(("command", "is_kept"), [("uninstall", False), ("reset", True)])
