@@ -16,7 +16,7 @@ from meshnet import FileState, Routes
 from meshnet.errors import MembershipError, MeshError
 from meshnet.features.ipam import RANGE
 from meshnet.features.routes import STATE_FILE
-from meshnet.features.routes.state import read_state
+from meshnet.features.routes.router import read_state
 from meshnet.ids import SERVICES
 from meshnet.types import SubnetRoute
 from support.local_mesh import local_mesh

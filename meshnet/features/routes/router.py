@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Sequence
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from ipaddress import ip_network
+from pathlib import Path
+from typing import NamedTuple
 
 from msgspec.structs import asdict
 
@@ -27,8 +31,7 @@ from meshnet.features.routes.library import Routes
 from meshnet.features.routes.model import SubnetRoute, find_overlap
 from meshnet.features.routes.rules import RouteRules
 from meshnet.features.routes.selection import HOLD_S, Candidate
-from meshnet.features.routes.state import StoredState, read_state, write_state
-from meshnet.ids import COMMANDED_SERVICES, SERVICES, Address, Interface, Network
+from meshnet.ids import COMMANDED_SERVICES, SERVICES, Address, Interface, Network, PeerName
 from meshnet.linux.firewall import forwarding
 from meshnet.linux.firewall.host_firewall import Outcome
 from meshnet.linux.firewall.interfaces import Interfaces, Uplinks, read_interfaces
@@ -37,6 +40,7 @@ from meshnet.linux.firewall.tables import IP_FAMILIES, build_table_id
 from meshnet.linux.routing.routes import RTN_THROW, covers
 from meshnet.linux.routing.subnet_table import list_subnet_routes, remove_subnet_routes
 from meshnet.settings.core import ADDRESS, STATE_DIR
+from meshnet.store.record_file import parse_record_file, write_record_file
 from meshnet.troubles import Trouble, join_names
 
 # Longer than a new route or a restarted node takes to find its gateway.
@@ -285,3 +289,41 @@ class Router:
             yield Trouble(
                 "gateway-unusable", text, about=str(prefix), advice=advice, lasts_s=_TROUBLE_GRACE_S
             )
+
+
+class StoredState(NamedTuple):
+    """Each route's last gateway, the routes that this host serves, and `RouteClient.sites`.
+
+    `STATE_FILE` keeps them across restarts (docs/internals/state.md).
+    """
+
+    gateways: Mapping[Network, PeerName]
+    served: frozenset[Network]
+    sites: Mapping[Network, Network]
+
+
+def read_state(path: Path) -> StoredState:
+    """Return the stored state, which is empty if the file is missing or damaged."""
+    try:
+        fields = json.loads(parse_record_file(path.read_bytes()))
+        return StoredState(
+            {ip_network(key): PeerName.parse(each) for key, each in fields["gateways"].items()},
+            frozenset(map(ip_network, fields["specific"])),
+            {ip_network(key): ip_network(lan) for key, lan in fields.get("sites", {}).items()},
+        )
+    except OSError, ValueError:
+        return StoredState({}, frozenset(), {})
+
+
+def write_state(path: Path, state: StoredState) -> None:
+    """Store the state, or delete the file if it is empty. Raises OSError."""
+    fields = {
+        "gateways": {str(prefix): str(peer) for prefix, peer in state.gateways.items()},
+        # The format has an object here, of which readers use only the keys.
+        "specific": dict.fromkeys(sorted(map(str, state.served)), 0),
+        "sites": {str(prefix): str(lan) for prefix, lan in state.sites.items()},
+    }
+    if any(fields.values()):
+        write_record_file(path, json.dumps(fields).encode())
+    else:
+        path.unlink(missing_ok=True)

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from meshnet.features.services.balancer.earlier_users import (
+from meshnet.features.services.balancer.published import (
     BOOT_GRACE_S,
     RESTART_GRACE_S,
     EarlierUsers,
