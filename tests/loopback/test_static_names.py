@@ -10,7 +10,8 @@ from loopback.test_adoption_orders import write
 from loopback.test_former_locked_mesh import get, post
 
 from meshnet import FileState, Names
-from meshnet.errors import ApiError
+from meshnet.aio import service_records
+from meshnet.errors import ApiError, DeliveryError
 from meshnet.features import dns
 from meshnet.features.endpoints import EndpointTable, Entry
 from meshnet.http.messages import Request, Stream
@@ -202,6 +203,25 @@ def test_members_stored_name_is_served_until_an_admin_makes_it_static(run):
         await until(lambda: UNMIGRATED not in member.list_troubles())
         await admin.remove()
         await until(lambda: not member.list_entry())
+
+    run(test)
+
+
+def test_unsynced_host_refuses_a_removal_instead_of_calling_the_name_unknown(run, monkeypatch):
+    monkeypatch.setattr(service_records, "_SYNC_TIMEOUT_S", 0.05)
+
+    async def test(a, b, _):
+        await b.start(await a.start())
+        await until(lambda: a.mesh.name in b.mesh.nicknames())
+        await b.stop()
+        await a.add(ONE)
+        await a.stop()
+        await b.start()
+        for targets in (), (ONE,):
+            with pytest.raises(ApiError) as raised:
+                await b.remove(*targets)
+            assert raised.value.code == DeliveryError.NOT_SYNCED
+        assert (await b.call("POST", "/remove", name="nas", force=True))["addresses"] == []
 
     run(test)
 

@@ -73,6 +73,8 @@ class Registrar:
         self, name: str, addresses: Collection[Address] | None, *, force: bool = False
     ) -> list[Address]:
         """Remove addresses of a name (all if None), and return those that it had."""
+        if addresses is None or addresses:  # Before the sync, this host may lack the records.
+            await self._store.wait_synced(force=force)
         async with self._lock:
             found = self._store.find(name)
             unwanted = [each for each in found if addresses is None or each.address in addresses]
