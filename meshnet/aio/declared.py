@@ -136,8 +136,8 @@ class DeclaredStore[T](ABC):
             if name in wanted:
                 raise ValueError(f"the {self.noun} {name} is repeated: remove one entry")
             wanted[name] = value
-        added = wanted.keys() - self._records.keys()
-        if len(self._records) + len(added) > self.limit:
+        added_count = sum(name not in self._records for name in wanted)
+        if len(self._records) + added_count > self.limit:
             raise ValueError(f"a mesh can have {self.limit} {self.noun}s: remove some")
 
         changes = []

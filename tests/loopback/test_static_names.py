@@ -13,6 +13,7 @@ from meshnet import FileState, Names
 from meshnet.aio import service_records
 from meshnet.errors import ApiError, DeliveryError
 from meshnet.features import dns
+from meshnet.features.dns.static import StaticStore
 from meshnet.features.endpoints import EndpointTable, Entry
 from meshnet.http.messages import Request, Stream
 from meshnet.http.routing import respond
@@ -222,6 +223,19 @@ def test_unsynced_host_refuses_a_removal_instead_of_calling_the_name_unknown(run
                 await b.remove(*targets)
             assert raised.value.code == DeliveryError.NOT_SYNCED
         assert (await b.call("POST", "/remove", name="nas", force=True))["addresses"] == []
+
+    run(test)
+
+
+def test_addition_finds_the_records_of_its_name_without_a_scan(run, monkeypatch):
+    async def test(a, *_):
+        await a.start()
+        await a.add(ONE)
+        with monkeypatch.context() as patch:
+            patch.setattr(StaticStore, "list_names", None)
+            await a.add(TWO)
+        assert (await a.remove(ONE))["addresses"] == [ONE]
+        assert (await a.remove())["addresses"] == [TWO]
 
     run(test)
 

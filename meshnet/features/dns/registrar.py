@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections import Counter
 from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import batched
 from typing import NoReturn
@@ -138,11 +137,10 @@ class Registrar:
         self, names: Mapping[str, Iterable[Address]]
     ) -> dict[str, list[StaticRecord]]:
         """Return the records by name in lower case. Raises ValueError for an invalid one."""
-        counts = Counter(map(get_name, self._store.list_names()))
         records, now = {}, int(time.time())
         async for name, given in iter_cooperatively(names.items()):
             addresses = list(dict.fromkeys(map(drop_zone, given)))
-            existing = self._store.find(name) if counts[name.lower()] else []
+            existing = self._store.find(name)
             others = *self.channels.get_entry(name).addresses, *(each.address for each in existing)
             check_addresses(name, {*addresses, *others})
             records[name.lower()] = [StaticRecord(name, each, now) for each in addresses]

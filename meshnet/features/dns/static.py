@@ -7,10 +7,14 @@ from __future__ import annotations
 
 import contextlib
 import json
+from collections.abc import Collection
 from ipaddress import ip_address
+from itertools import groupby
 
 from meshnet._util.hostnames import is_valid_name
+from meshnet._util.signals import Signal
 from meshnet.aio.declared import DeclaredStore
+from meshnet.aio.mesh import Mesh
 from meshnet.ids import NAME_KEY_PREFIX, Address
 from meshnet.values import Value
 
@@ -63,11 +67,20 @@ class StaticStore(DeclaredStore[StaticRecord]):
                     return record if record.key == key else None
         return None
 
+    def __init__(self, mesh: Mesh) -> None:
+        super().__init__(mesh)
+        self._keys_by_name: dict[str, tuple[str, ...]] = {}
+        self.on_change = Signal([self._index_by_name])
+
     def find(self, name: str) -> list[StaticRecord]:
         """Return the readable records of one name."""
-        start = f"{name.lower()}/"
-        keys = (key for key in self.list_names() if key.startswith(start))
-        return list(filter(None, map(self.get, keys)))
+        return list(filter(None, map(self.get, self._keys_by_name.get(name.lower(), ()))))
+
+    def _index_by_name(self, changed: Collection[str]) -> None:
+        for name, keys in groupby(sorted(changed, key=get_name), get_name):
+            candidates = dict.fromkeys((*self._keys_by_name.pop(name, ()), *keys))
+            if present := tuple(key for key in candidates if key in self._records):
+                self._keys_by_name[name] = present
 
 
 def drop_zone(address: Address) -> Address:
