@@ -9,6 +9,7 @@ from meshnet.features.dns.changes import (
     ServedHosts,
 )
 from meshnet.features.dns.index import NameIndex
+from support.names import dump_state
 
 HOSTS, NAMES = ("one", "two"), ("web", "WEB", "a.web", "db")
 ADDRESSES = tuple(bytes((10, 0, 0, last)) for last in range(3))
@@ -50,4 +51,4 @@ def test_lookups_match_a_scan_and_removed_entries_leave_no_state(steps, reachabl
     for host in HOSTS:
         index.apply(HostRecords(host, dict.fromkeys("abc")))
     index.apply(ServedHosts([]))
-    assert vars(index) == vars(NameIndex())
+    assert dump_state(index) == dump_state(NameIndex())

@@ -16,7 +16,10 @@ from meshnet.features.dns.changes import (
     ServedHosts,
 )
 from meshnet.features.dns.index import NameIndex
+from meshnet.features.dns.private_names import PrivateNames
+from meshnet.features.dns.records import RecordTable
 from meshnet.features.dns.server.zone import Zone
+from meshnet.features.dns.service_table import ServiceTable
 
 EXTERNAL_ADDRESS = "198.51.100.7"
 
@@ -29,6 +32,13 @@ def build_entry(names, *addresses, kind="container", must_be_held=True, **option
         must_be_held,
         optional,
     ]
+
+
+def dump_state(value):
+    """Return the state of a `NameIndex` as plain values, which reveal any leftover entry."""
+    if isinstance(value, NameIndex | PrivateNames | RecordTable | ServiceTable):
+        return {name: dump_state(each) for name, each in vars(value).items()}
+    return list(map(dump_state, value)) if isinstance(value, tuple) else value
 
 
 def build_owner_record(first, last, host):

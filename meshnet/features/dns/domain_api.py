@@ -24,9 +24,7 @@ class _SavedDomain(Value):
     servers: tuple[str, ...]
 
 
-class _AddRequest(Value):
-    domain: str
-    servers: tuple[str, ...]
+class _AddRequest(_SavedDomain):
     force: bool = False
 
 
@@ -94,7 +92,7 @@ async def _collect_servers(node: Node) -> dict[str, Servers]:
         return store.collect_servers()
 
 
-def _parse_entry(node: Node, entry: _SavedDomain | _AddRequest) -> tuple[str, Servers]:
+def _parse_entry(node: Node, entry: _SavedDomain) -> tuple[str, Servers]:
     domain = parse_forwarded_domain(entry.domain)
     if is_in_domain(domain, node.settings[DOMAIN]):
         raise ValueError(f"cannot forward {domain}: the mesh answers for that domain itself")

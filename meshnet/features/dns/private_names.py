@@ -29,9 +29,6 @@ class PrivateNames:
         self._clients: dict[str, list[LocalEndpoint]] = {}
         """The endpoints of the container that has each address."""
 
-    def __eq__(self, other: object) -> bool:
-        return isinstance(other, PrivateNames) and vars(self) == vars(other)
-
     def __contains__(self, address: bytes) -> bool:
         return address.hex() in self._clients
 

@@ -19,7 +19,7 @@ from typing import NoReturn
 from meshnet._util.hostnames import explain_unserved_names, is_in_domain
 from meshnet._util.signals import Signal
 from meshnet.aio.process.helper import HelperProcess
-from meshnet.aio.shield import wait_shielded
+from meshnet.aio.shield import call_in_thread, wait_shielded
 from meshnet.aio.tasks import Tasks, wait_readable
 from meshnet.errors import ConfigError, MeshError, reason_of
 from meshnet.feature import Node
@@ -375,8 +375,7 @@ class DnsService:
                     await self._apply_rules()
                 domains = self.domains.list_names()
                 accepted = sorted(filter(self.accepts_domain, domains))[:MAX_DOMAINS]
-                update = asyncio.to_thread(self._configure_host, self._overlay_sockets, accepted)
-                await wait_shielded(asyncio.ensure_future(update))
+                await call_in_thread(partial(self._configure_host, self._overlay_sockets, accepted))
         raise AssertionError("poll never returns")
 
     async def serve_containers(self) -> None:

@@ -112,9 +112,6 @@ class ServiceTable:
         self._address_counts: Counter[tuple[str, int]] = Counter()
         """The number of the members' addresses, by the service's key and the address length."""
 
-    def __eq__(self, other: object) -> bool:
-        return isinstance(other, ServiceTable) and vars(self) == vars(other)
-
     def add(self, record: NameRecord) -> None:
         """Index a service, or the memberships of a container."""
         if record.kind == SERVICE:

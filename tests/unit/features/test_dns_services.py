@@ -12,7 +12,7 @@ from meshnet.features.dns.changes import (
     parse_change,
 )
 from meshnet.features.dns.server.zone import Deferred
-from support.names import build_entry, build_zone
+from support.names import build_entry, build_zone, dump_state
 
 PORTS = (False, 80, 8080), (True, 53, 5353)
 
@@ -110,7 +110,7 @@ def test_containers_regain_the_name_of_a_removed_service(server):
     server.apply("listed", ["", {"//web": None}])
     assert (server.resolve("web"), server.resolve("tasks.web")) == ([1, 3, 4], None)
     server.apply("listed", ["one", dict.fromkeys("0123")])
-    assert vars(server.index) == vars(build_zone()[1])
+    assert dump_state(server.index) == dump_state(build_zone()[1])
 
 
 def test_tasks_gives_the_ready_backends_and_restarting_hosts_only_as_a_last_resort(server):

@@ -8,6 +8,8 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import NoReturn
 
+from msgspec.structs import asdict
+
 from meshnet._util.hostnames import is_valid_name, list_patterns
 from meshnet.aio.tasks import Tasks
 from meshnet.errors import ApiError
@@ -83,7 +85,7 @@ class LookupReporter:
     async def _send(
         self, lookups: Sequence[Lookup], events: dict[int, asyncio.Event], **fields: object
     ) -> None:
-        rows = [{name: getattr(each, name) for name in each.__struct_fields__} for each in lookups]
+        rows = list(map(asdict, lookups))
         # After a failure the responses wait on, because a stopping node is about to end this
         # process. A client would otherwise cache an address that the next node does not know.
         for _ in range(_MAX_ATTEMPTS):
