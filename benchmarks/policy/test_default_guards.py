@@ -11,7 +11,7 @@ import time
 
 import pytest
 
-from meshnet.features.policy import Fact, messages
+from meshnet.features.policy import Fact
 from meshnet.features.policy.messages import Reset, SettingsFact, Status
 from meshnet.features.policy.service import run_enforcer
 from netns.fixtures.attaching import AUTO, CURRENT_RELEASE, Site
@@ -26,6 +26,7 @@ from netns.fixtures.tools import (
 from policy.test_enforcement import build_endpoint_facts
 from support.flow_cache import CACHE_OFF
 from support.former_release import LAST_RELEASE
+from support.networkpolicy import kinds
 from support.networkpolicy.overlay import PEERS
 from support.processes import cpu_with_children_s, rss_mib
 
@@ -135,7 +136,7 @@ def test_the_enforcer_holds_thousands_of_remote_endpoints(site):
         count = LOCAL_ENDPOINTS + REMOTE_ENDPOINTS
         facts = [
             Reset(PEERS["n1"], SettingsFact("meshbr0")),
-            Fact(messages.DEFAULT_GUARDS, "", True),
+            Fact(kinds.DEFAULT_GUARDS, "", True),
         ]
         facts += (fact for number in range(count) for fact in build_facts(number))
         async with run_enforcer() as enforcer:

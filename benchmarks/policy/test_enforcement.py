@@ -18,7 +18,7 @@ from meshnet.cli.lab.hosts import terminate
 from meshnet.features.endpoints import Entry
 from meshnet.features.kubernetes.api.records import parse_pod
 from meshnet.features.kubernetes.pods import describe_pod
-from meshnet.features.policy import NAMESPACE, NETWORK_POLICY, POD, Fact, PodFact, messages
+from meshnet.features.policy import NAMESPACE, NETWORK_POLICY, POD, Fact, PodFact
 from meshnet.features.policy.engine.guards import GROUP_FWD_MASK
 from meshnet.features.policy.messages import PortFact, Reset, SettingsFact, Status
 from meshnet.features.policy.service import run_enforcer
@@ -27,6 +27,7 @@ from netns.fixtures.firewalls import set_br_netfilter
 from netns.fixtures.policies import attach_labelled, post_policy, start_hosts, wait_in_force
 from netns.fixtures.probes import TIMEOUT_S, Probe, Prober
 from netns.fixtures.tools import find_skip_reason, in_namespace, list_listening_sockets, wait_until
+from support.networkpolicy import kinds
 from support.networkpolicy.cases import ingress
 from support.networkpolicy.overlay import PEERS, pack_slot
 from support.processes import cpu_with_children_s, rss_mib
@@ -123,8 +124,8 @@ def build_endpoint_facts(number, service, *, is_local):
         GROUP_FWD_MASK,
         False,
     )
-    facts = [Fact(messages.ENDPOINT, slot, pack_slot(entry))]
-    return [*facts, Fact(messages.PORT, id_, port)] if is_local else facts
+    facts = [Fact(kinds.ENDPOINT, slot, pack_slot(entry))]
+    return [*facts, Fact(kinds.PORT, id_, port)] if is_local else facts
 
 
 def build_policy_fact(service, port=80):
@@ -133,7 +134,7 @@ def build_policy_fact(service, port=80):
     clients = (f"s{(7 * service + port + n) % POLICIES}" for n in range(5))
     rules += ({"from": {"service": client}, "ports": [str(port)]} for client in clients)
     record = {"select": {"service": f"s{service}"}, "accept": rules}
-    return Fact(messages.NATIVE, f"p{service}", json.dumps(record))
+    return Fact(kinds.NATIVE, f"p{service}", json.dumps(record))
 
 
 def list_updates(number):
@@ -261,7 +262,7 @@ def test_attach_latency(site):
 def iter_cluster_facts():
     """Yield the facts of a cluster whose services each have ten pods and an ingress policy."""
     for number in range(NODES):
-        yield Fact(messages.HOST, f"{number:032x}", f"node-{number}")
+        yield Fact(kinds.HOST, f"{number:032x}", f"node-{number}")
     for number in range(NAMESPACES):
         name = f"team-{number}"
         yield Fact(NAMESPACE, name, (("kubernetes.io/metadata.name", name),))
@@ -269,7 +270,7 @@ def iter_cluster_facts():
         pod, entry = parse_pod(build_pod(number)), build_entry(number)
         is_local = number % (PODS // LOCAL_PODS) == 0
         peer = PEERS["n1"] if is_local else f"{number % NODES:032x}"
-        yield Fact(messages.ENDPOINT, f"{peer}/{number:08x}", pack_slot(describe_pod(entry, pod)))
+        yield Fact(kinds.ENDPOINT, f"{peer}/{number:08x}", pack_slot(describe_pod(entry, pod)))
         ports = (("http", "tcp", 8080),)
         yield Fact(
             POD,
@@ -285,7 +286,7 @@ def iter_cluster_facts():
                 GROUP_FWD_MASK,
                 False,
             )
-            yield Fact(messages.PORT, entry.id, port)
+            yield Fact(kinds.PORT, entry.id, port)
         if number % REPLICAS == 0:
             own = {"matchLabels": dict(pod.labels)}
             peers = [{"podSelector": {}}, {"namespaceSelector": {}, "podSelector": own}]

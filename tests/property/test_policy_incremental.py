@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshnet.features.policy import messages
 from meshnet.features.policy.engine.engine import PolicyEngine
+from support.networkpolicy import kinds
 from support.networkpolicy.changes import KEYS, PEER, generate_change, generate_fact
 from support.networkpolicy.overlay import SETTINGS
 
@@ -128,7 +128,7 @@ def test_any_sequence_of_changes_is_equivalent_to_a_fresh_compilation(seed, batc
     apply([generate_fact(*key, rng) for key in rng.sample(KEYS, len(KEYS) - 5)])
     for size in batch_sizes:
         apply([generate_change(rng) for _ in range(size)])
-    deletions = [(*key, None) for key in rng.sample(KEYS, len(KEYS)) if key[0] != messages.SETTINGS]
+    deletions = [(*key, None) for key in rng.sample(KEYS, len(KEYS)) if key[0] != kinds.SETTINGS]
     apply(deletions[::2])
     empty = apply(deletions[1::2])
     engine.inventory.released.clear()

@@ -88,30 +88,23 @@ def _with_policies(
 async def apply_file(policies: Policies, request: Request) -> _Report:
     """Serve `Policies.apply`."""
     body = request.read(_ApplyRequest)
-    return await policies.apply(
-        body.content,
-        filename=body.filename,
-        dry_run=body.dry_run,
-        prune=body.prune,
-        force=body.force,
-        timeout_s=_check_timeout(body.timeout_s),
-    )
+    _check_timeout(body.timeout_s)
+    return await policies.apply(**asdict(body))
 
 
 @_with_policies
 async def remove_policies(policies: Policies, request: Request) -> _Report:
     """Serve `Policies.remove`."""
     body = request.read(_RemoveRequest)
-    timeout_s = _check_timeout(body.timeout_s)
+    _check_timeout(body.timeout_s)
     return await policies.remove(
-        *body.names, dry_run=body.dry_run, force=body.force, timeout_s=timeout_s
+        *body.names, dry_run=body.dry_run, force=body.force, timeout_s=body.timeout_s
     )
 
 
-def _check_timeout(timeout_s: float) -> float:
+def _check_timeout(timeout_s: float) -> None:
     if not 0 < timeout_s <= MAX_TIMEOUT_S:
         raise PolicyError(f"timeout_s must be above 0 and at most {MAX_TIMEOUT_S:g}")
-    return timeout_s
 
 
 @_with_policies

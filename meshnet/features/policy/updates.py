@@ -9,26 +9,26 @@ from __future__ import annotations
 from typing import Any, get_args
 
 from meshnet.features import policy
-from meshnet.features.policy import Fact, PodFact, messages
+from meshnet.features.policy import Fact, PodFact
 from meshnet.features.policy.messages import PortFact, SettingsFact
 from meshnet.values import Value
 
 
-class SettingsUpdate(Value, tag=messages.SETTINGS):
+class SettingsUpdate(Value, tag="settings"):
     """The node's settings. The key is empty."""
 
     key: str
     value: SettingsFact
 
 
-class DefaultGuardsUpdate(Value, tag=messages.DEFAULT_GUARDS):
+class DefaultGuardsUpdate(Value, tag="default-guards"):
     """Whether the host needs the default guards. The key is empty."""
 
     key: str
     value: bool | None
 
 
-class NativeUpdate(Value, tag=messages.NATIVE):
+class NativeUpdate(Value, tag="native"):
     """A key of the channel ``policies``, and its value decoded as Latin-1."""
 
     key: str
@@ -42,35 +42,35 @@ class NetworkPolicyUpdate(Value, tag=policy.NETWORK_POLICY):
     value: str | None
 
 
-class BindingUpdate(Value, tag=messages.BINDING):
+class BindingUpdate(Value, tag="binding"):
     """The devices that lead to other hosts, while addresses are bound. The key is empty."""
 
     key: str
     value: tuple[str, ...] | None
 
 
-class LossUpdate(Value, tag=messages.LOSS):
+class LossUpdate(Value, tag="loss"):
     """A peer's name, and the IP and MAC addresses that it lists but has lost, in hexadecimal."""
 
     key: str
     value: tuple[str, ...] | None
 
 
-class HostUpdate(Value, tag=messages.HOST):
+class HostUpdate(Value, tag="host"):
     """A peer's name, and its nickname."""
 
     key: str
     value: str | None
 
 
-class EndpointUpdate(Value, tag=messages.ENDPOINT):
+class EndpointUpdate(Value, tag="endpoint"):
     """A ``PEER/SLOT`` of the channel ``endpoints``, and its content in hexadecimal."""
 
     key: str
     value: str | None
 
 
-class PortUpdate(Value, tag=messages.PORT):
+class PortUpdate(Value, tag="port"):
     """The id of a local container's endpoint record, and its bridge port."""
 
     key: str
@@ -98,7 +98,7 @@ class NamespaceUpdate(Value, tag=policy.NAMESPACE):
     value: tuple[tuple[str, str], ...] | None
 
 
-class ResolvedUpdate(Value, tag=messages.RESOLVED):
+class ResolvedUpdate(Value, tag="resolved"):
     """A lease's id, and its address in hexadecimal, the names in rules, and whether it expired."""
 
     key: str
@@ -113,7 +113,7 @@ Update = _SettingUpdate | NativeUpdate | NetworkPolicyUpdate | WorkloadUpdate | 
 
 _TYPES: dict[object, type[Update]] = {each.__struct_config__.tag: each for each in get_args(Update)}
 # JSON turns these values into plain sequences.
-_RECORD_TYPES = {messages.SETTINGS: SettingsFact, messages.PORT: PortFact, policy.POD: PodFact}
+_RECORD_TYPES = {SettingsUpdate: SettingsFact, PortUpdate: PortFact, PodUpdate: PodFact}
 
 
 def pack_update(update: Update) -> Fact:
@@ -123,8 +123,8 @@ def pack_update(update: Update) -> Fact:
 
 def parse_update(kind: str, key: str, value: Any) -> Update | None:
     """Decode the fields of a `Fact`. Return None for a kind that only another release knows."""
-    if kind not in _TYPES:
+    if (type_ := _TYPES.get(kind)) is None:
         return None
-    if kind in _RECORD_TYPES and value is not None:
-        value = _RECORD_TYPES[kind](*value)
-    return _TYPES[kind](key, value)
+    if type_ in _RECORD_TYPES and value is not None:
+        value = _RECORD_TYPES[type_](*value)
+    return type_(key, value)

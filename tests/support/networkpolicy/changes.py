@@ -11,7 +11,7 @@ from meshnet.features.endpoints import Entry
 from meshnet.features.policy import NAMESPACE, NETWORK_POLICY, NODE, POD, Fact, PodFact, messages
 from meshnet.features.policy.messages import PortFact
 from meshnet.features.policy.native.records import GUARDS_KEY
-from support.networkpolicy import generator
+from support.networkpolicy import generator, kinds
 from support.networkpolicy.cases import NODES
 from support.networkpolicy.overlay import PEERS, SETTINGS, pack_slot
 
@@ -111,20 +111,20 @@ def _generate_settings(rng: Random) -> messages.SettingsFact:
 
 def _list_generators() -> dict[tuple[str, str], Callable[[Random], object]]:
     found = {
-        (messages.SETTINGS, ""): _generate_settings,
-        (messages.NATIVE, GUARDS_KEY): _generate_guards,
-        (messages.DEFAULT_GUARDS, ""): lambda rng: rng.random() < 0.8,
+        (kinds.SETTINGS, ""): _generate_settings,
+        (kinds.NATIVE, GUARDS_KEY): _generate_guards,
+        (kinds.DEFAULT_GUARDS, ""): lambda rng: rng.random() < 0.8,
     }
-    found |= {(messages.NATIVE, name): _generate_native_policy for name in "abc"}
+    found |= {(kinds.NATIVE, name): _generate_native_policy for name in "abc"}
     for name in ("x/a", "x/b", "y/a", "y/b"):
         found[NETWORK_POLICY, name] = lambda rng: json.dumps(generator.generate_spec(rng))
     found |= {(NAMESPACE, name): _generate_labels for name in generator.NAMESPACES[:2]}
-    found |= {(messages.PORT, _IDS[n]): partial(_generate_port, n) for n in range(1, len(_IDS))}
+    found |= {(kinds.PORT, _IDS[n]): partial(_generate_port, n) for n in range(1, len(_IDS))}
     for node, peer in enumerate(PEERS.values(), 1):
-        found[messages.HOST, peer] = lambda rng: rng.choice(("red", "blue"))
+        found[kinds.HOST, peer] = lambda rng: rng.choice(("red", "blue"))
         found[NODE, peer] = lambda rng: tuple(rng.choice(list(NODES.values())).values())
         for slot in range(len(_IDS)):
-            found[messages.ENDPOINT, f"{peer}/{slot:08x}"] = partial(_generate_endpoint, node, slot)
+            found[kinds.ENDPOINT, f"{peer}/{slot:08x}"] = partial(_generate_endpoint, node, slot)
         for slot in _POD_SLOTS:
             found[POD, f"uid-{node}-{slot}"] = partial(_generate_pod, node, slot)
     return found
@@ -138,5 +138,5 @@ KEYS = list(_GENERATORS)
 def generate_change(rng: Random) -> Fact:
     """Return a fact that sets or, except for the settings, deletes a random key."""
     kind, key = rng.choice(KEYS)
-    is_deletion = kind != messages.SETTINGS and rng.random() < 0.25
+    is_deletion = kind != kinds.SETTINGS and rng.random() < 0.25
     return Fact(kind, key, None) if is_deletion else generate_fact(kind, key, rng)

@@ -8,9 +8,10 @@ from ipaddress import ip_address, ip_network
 from meshnet.containers.labels import POD_NAME, POD_NAMESPACE, POD_UID
 from meshnet.features.endpoints import Entry
 from meshnet.features.endpoints.entry import pack_entry
-from meshnet.features.policy import NAMESPACE, NETWORK_POLICY, NODE, POD, Fact, PodFact, messages
+from meshnet.features.policy import NAMESPACE, NETWORK_POLICY, NODE, POD, Fact, PodFact
 from meshnet.features.policy.messages import PortFact, SettingsFact
 from meshnet.ids import PeerName
+from support.networkpolicy import kinds
 from support.networkpolicy.cases import NODES, Object
 from support.networkpolicy.oracle import Cluster, is_allowed
 
@@ -76,9 +77,9 @@ def needs_sandbox(pod: Object) -> bool:
 def iter_node_facts(name: str) -> Iterator[Fact]:
     peer, underlay = PEERS[name], tuple(NODES[name].values())
     overlay = tuple(ip_address(OVERLAY_ADDRESSES[each]) for each in underlay)
-    yield Fact(messages.HOST, peer, name)
+    yield Fact(kinds.HOST, peer, name)
     yield Fact(NODE, peer, underlay)
-    yield Fact(messages.ENDPOINT, f"{peer}/{0:08x}", pack_slot(Entry("host", "host", b"", overlay)))
+    yield Fact(kinds.ENDPOINT, f"{peer}/{0:08x}", pack_slot(Entry("host", "host", b"", overlay)))
 
 
 def iter_pod_facts(pod: Object, number: int, node: str) -> Iterator[Fact]:
@@ -96,10 +97,10 @@ def iter_pod_facts(pod: Object, number: int, node: str) -> Iterator[Fact]:
     identity = ((POD_NAME, name), (POD_NAMESPACE, namespace), (POD_UID, uid))
     id_, mac = f"{SETTINGS.pod_prefix}{number}/eth0", b"\2\0" + number.to_bytes(4)
     entry = Entry(id_, "container", mac, tuple(map(ip_address, addresses)), labels=identity)
-    yield Fact(messages.ENDPOINT, f"{PEERS[spec['nodeName']]}/{number:08x}", pack_slot(entry))
+    yield Fact(kinds.ENDPOINT, f"{PEERS[spec['nodeName']]}/{number:08x}", pack_slot(entry))
     if spec["nodeName"] == node:
         yield Fact(
-            messages.PORT,
+            kinds.PORT,
             id_,
             PortFact(100 + number, f"vethm{number}", mac.hex(), addresses, 0, False),
         )

@@ -10,17 +10,10 @@ from meshnet.containers.labels import POD_NAME, POD_NAMESPACE, POD_UID
 from meshnet.features.endpoints import PROGRAM_ID, Entry
 from meshnet.features.policy import NAMESPACE, NETWORK_POLICY, NODE, POD, PodFact
 from meshnet.features.policy.engine.engine import PolicyEngine
-from meshnet.features.policy.messages import (
-    ENDPOINT,
-    HOST,
-    NATIVE,
-    PORT,
-    SETTINGS,
-    PortFact,
-    Status,
-)
+from meshnet.features.policy.messages import PortFact, Status
 from meshnet.features.policy.model import BridgePort, ProxiedPorts, SecondaryPort
 from support.networkpolicy import overlay
+from support.networkpolicy.kinds import ENDPOINT, HOST, NATIVE, PORT, SETTINGS
 from support.nft_interpreter import Trace, build_packet
 from support.samples import mac
 

@@ -11,7 +11,7 @@ from meshnet.features.endpoints import Entry
 from meshnet.features.policy import leases
 from meshnet.features.policy.engine.engine import PolicyEngine
 from meshnet.features.policy.leases import MIN_LEASE_S, RENEWAL_SLACK_S, Lease, LeaseTable
-from meshnet.features.policy.messages import ENDPOINT, NATIVE, PORT, SETTINGS, PortFact
+from meshnet.features.policy.messages import PortFact
 from meshnet.features.policy.native.policy_file import parse_file
 from meshnet.features.policy.native.records import pack_policy, parse_policy_spec
 from meshnet.features.policy.native.specs import build_table
@@ -19,6 +19,7 @@ from meshnet.features.policy.outside import is_public, list_admitting
 from meshnet.features.policy.updates import pack_update
 from support.matrix import seeds
 from support.networkpolicy import overlay
+from support.networkpolicy.kinds import ENDPOINT, NATIVE, PORT, SETTINGS
 from support.samples import mac
 
 OURS, THEIRS = overlay.PEERS.values()

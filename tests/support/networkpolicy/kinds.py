@@ -1,0 +1,11 @@
+"""The kinds of `Fact` that a node supplies, and that every release's enforcer understands."""
+
+HOST = "host"
+ENDPOINT = "endpoint"
+PORT = "port"
+NATIVE = "native"
+SETTINGS = "settings"
+BINDING = "binding"
+LOSS = "loss"
+DEFAULT_GUARDS = "default-guards"
+RESOLVED = "resolved"
