@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import cast, get_args
 
 from meshnet.errors import CloseCode, DropReason
@@ -15,12 +16,15 @@ from meshnet.report import ConnectionReport, ConnectionState, Report
 MAX_PEER_SERIES = 256
 
 
-def _read_control_counter(name: str) -> Callable[[Report], float]:
-    return lambda report: report["control"]["counters"][name]
+def _build_counter(section: str, name: str, text: str, key: str = "") -> Metric:
+    """Build the metric of a section's counter, whose ``key`` is ``name`` by default."""
+    return Metric(
+        f"meshnet_{name}", "counter", text, lambda report: report[section]["counters"][key or name]
+    )
 
 
-def _read_data_counter(name: str) -> Callable[[Report], float]:
-    return lambda report: report["data_path"]["counters"][name]
+_control_counter = partial(_build_counter, "control")
+_data_counter = partial(_build_counter, "data_path")
 
 
 def _read_membership(name: str) -> Callable[[Report], float]:
@@ -182,18 +186,8 @@ METRICS = (
         _read_per_peer(lambda row: row["loss"]),
         ("peer",),
     ),
-    Metric(
-        "meshnet_links_established",
-        "counter",
-        "Links established.",
-        _read_control_counter("links_established"),
-    ),
-    Metric(
-        "meshnet_links_lost",
-        "counter",
-        "Links closed or lost.",
-        _read_control_counter("links_lost"),
-    ),
+    _control_counter("links_established", "Links established."),
+    _control_counter("links_lost", "Links closed or lost."),
     Metric(
         "meshnet_links_refused",
         "counter",
@@ -201,77 +195,37 @@ METRICS = (
         _count_refused_links,
         ("code", "by"),
     ),
-    Metric(
-        "meshnet_dials_failed",
-        "counter",
-        "Failed outbound TCP connection attempts.",
-        _read_control_counter("dials_failed"),
-    ),
-    Metric(
-        "meshnet_links_sent_bytes",
-        "counter",
+    _control_counter("dials_failed", "Failed outbound TCP connection attempts."),
+    _control_counter(
+        "links_sent_bytes",
         "Bytes of control traffic and RPC sent on links, excluding TCP overhead.",
-        _read_control_counter("link_bytes_sent"),
+        key="link_bytes_sent",
     ),
-    Metric(
-        "meshnet_links_received_bytes",
-        "counter",
+    _control_counter(
+        "links_received_bytes",
         "Bytes of control traffic and RPC received on links.",
-        _read_control_counter("link_bytes_received"),
+        key="link_bytes_received",
     ),
-    Metric(
-        "meshnet_peers_discovered",
-        "counter",
-        "Peers discovered for the first time.",
-        _read_control_counter("peers_discovered"),
-    ),
+    _control_counter("peers_discovered", "Peers discovered for the first time."),
     Metric(
         "meshnet_peers_gone",
         "gauge",
         "Known peers to which there is no route.",
         lambda report: sum(peer["gone"] is not None for peer in report["peers"]),
     ),
-    Metric(
-        "meshnet_removals",
-        "counter",
-        "Removals of shared state whose peers have left or are unreachable.",
-        _read_control_counter("removals"),
+    _control_counter(
+        "removals", "Removals of shared state whose peers have left or are unreachable."
     ),
-    Metric(
-        "meshnet_handshakes_started",
-        "counter",
-        "Data session handshakes initiated by this peer.",
-        _read_control_counter("handshakes_started"),
+    _control_counter("handshakes_started", "Data session handshakes initiated by this peer."),
+    _control_counter(
+        "handshakes_answered", "Data session handshakes to which this peer responded."
     ),
-    Metric(
-        "meshnet_handshakes_answered",
-        "counter",
-        "Data session handshakes to which this peer responded.",
-        _read_control_counter("handshakes_answered"),
-    ),
-    Metric(
-        "meshnet_sessions_established",
-        "counter",
-        "Data sessions established.",
-        _read_control_counter("sessions_established"),
-    ),
-    Metric(
-        "meshnet_sessions_renewed",
-        "counter",
-        "Data sessions rekeyed without interruption.",
-        _read_control_counter("sessions_renewed"),
-    ),
-    Metric(
-        "meshnet_sessions_lost",
-        "counter",
-        "Data sessions that timed out or were closed.",
-        _read_control_counter("sessions_lost"),
-    ),
-    Metric(
-        "meshnet_sessions_rested",
-        "counter",
+    _control_counter("sessions_established", "Data sessions established."),
+    _control_counter("sessions_renewed", "Data sessions rekeyed without interruption."),
+    _control_counter("sessions_lost", "Data sessions that timed out or were closed."),
+    _control_counter(
+        "sessions_rested",
         "Data sessions closed because they were idle; new traffic re-establishes them.",
-        _read_control_counter("sessions_rested"),
     ),
     Metric(
         "meshnet_troubles",
@@ -280,137 +234,63 @@ METRICS = (
         _count_troubles,
         ("id",),
     ),
-    Metric(
-        "meshnet_identity_conflicts",
-        "counter",
+    _control_counter(
+        "identity_conflicts",
         "Detections of two hosts with the same identity, as after copying a state directory.",
-        _read_control_counter("identity_conflicts"),
     ),
-    Metric(
-        "meshnet_address_conflicts",
-        "counter",
-        "Detections of two hosts with the same overlay address.",
-        _read_control_counter("address_conflicts"),
-    ),
-    Metric(
-        "meshnet_floods_limited",
-        "counter",
+    _control_counter("address_conflicts", "Detections of two hosts with the same overlay address."),
+    _control_counter(
+        "floods_limited",
         "Times a sender's flooded frames were rate-limited, counted once a minute per sender.",
-        _read_control_counter("floods_limited"),
     ),
-    Metric(
-        "meshnet_mac_moves",
-        "counter",
-        "MAC address moves between peers, or between this peer and another.",
-        _read_data_counter("mac_moves"),
+    _data_counter(
+        "mac_moves", "MAC address moves between peers, or between this peer and another."
     ),
-    Metric(
-        "meshnet_loops_suspected",
-        "counter",
+    _control_counter(
+        "loops_suspected",
         "MAC addresses that flapped between peers, which indicates a layer-2 loop.",
-        _read_control_counter("loops_suspected"),
     ),
-    Metric(
-        "meshnet_frames_sent",
-        "counter",
-        "Ethernet frames sent to peers; a flooded frame counts once per peer.",
-        _read_data_counter("frames_sent"),
+    _data_counter(
+        "frames_sent", "Ethernet frames sent to peers; a flooded frame counts once per peer."
     ),
-    Metric(
-        "meshnet_frames_received",
-        "counter",
-        "Ethernet frames delivered to this host.",
-        _read_data_counter("frames_received"),
+    _data_counter("frames_received", "Ethernet frames delivered to this host."),
+    _data_counter("frames_held", "Frames queued while a data session was being established."),
+    _data_counter("frames_sent_bytes", "Bytes of the frames sent.", key="frame_bytes_sent"),
+    _data_counter(
+        "frames_received_bytes", "Bytes of the frames received.", key="frame_bytes_received"
     ),
-    Metric(
-        "meshnet_frames_held",
-        "counter",
-        "Frames queued while a data session was being established.",
-        _read_data_counter("frames_held"),
-    ),
-    Metric(
-        "meshnet_frames_sent_bytes",
-        "counter",
-        "Bytes of the frames sent.",
-        _read_data_counter("frame_bytes_sent"),
-    ),
-    Metric(
-        "meshnet_frames_received_bytes",
-        "counter",
-        "Bytes of the frames received.",
-        _read_data_counter("frame_bytes_received"),
-    ),
-    Metric(
-        "meshnet_datagrams_sent",
-        "counter",
-        "UDP datagrams sent.",
-        _read_data_counter("datagrams_sent"),
-    ),
-    Metric(
-        "meshnet_datagrams_received",
-        "counter",
-        "UDP datagrams received, whether valid or not.",
-        _read_data_counter("datagrams_received"),
-    ),
-    Metric(
-        "meshnet_datagrams_relayed",
-        "counter",
-        "Datagrams relayed for other peers.",
-        _read_data_counter("datagrams_relayed"),
-    ),
-    Metric(
-        "meshnet_trains_sent",
-        "counter",
+    _data_counter("datagrams_sent", "UDP datagrams sent."),
+    _data_counter("datagrams_received", "UDP datagrams received, whether valid or not."),
+    _data_counter("datagrams_relayed", "Datagrams relayed for other peers."),
+    _data_counter(
+        "trains_sent",
         "Batches of TCP packets encrypted together, which only paths with little loss permit.",
-        _read_data_counter("trains_sent"),
     ),
-    Metric(
-        "meshnet_datagrams_tunnelled",
-        "counter",
-        "Datagrams sent over TCP because UDP is blocked.",
-        _read_data_counter("datagrams_tunnelled"),
-    ),
-    Metric(
-        "meshnet_broadcasts_sent",
-        "counter",
+    _data_counter("datagrams_tunnelled", "Datagrams sent over TCP because UDP is blocked."),
+    _data_counter(
+        "broadcasts_sent",
         "Broadcast frames that this peer encrypted once and sent to its neighbours.",
-        _read_data_counter("broadcasts_sent"),
     ),
-    Metric(
-        "meshnet_broadcasts_passed_on",
-        "counter",
-        "Broadcast frames from other peers that this peer relayed.",
-        _read_data_counter("broadcasts_passed_on"),
+    _data_counter(
+        "broadcasts_passed_on", "Broadcast frames from other peers that this peer relayed."
     ),
-    Metric(
-        "meshnet_broadcasts_repeated",
-        "counter",
-        "Duplicate broadcast frames received over another path.",
-        _read_data_counter("broadcasts_repeated"),
-    ),
+    _data_counter("broadcasts_repeated", "Duplicate broadcast frames received over another path."),
     Metric(
         "meshnet_multicast_groups",
         "gauge",
         "Snooped multicast groups with a subscriber on this host.",
         lambda report: report["data_path"].get("multicast_groups", 0),
     ),
-    Metric(
-        "meshnet_multicast_forwarded",
-        "counter",
-        "Local multicast frames for groups to which other peers subscribe.",
-        _read_data_counter("multicast_forwarded"),
+    _data_counter(
+        "multicast_forwarded", "Local multicast frames for groups to which other peers subscribe."
     ),
-    Metric(
-        "meshnet_multicast_filtered",
-        "counter",
+    _data_counter(
+        "multicast_filtered",
         "Local multicast frames that stayed on this host, because no other peer needs them.",
-        _read_data_counter("multicast_filtered"),
     ),
-    Metric(
-        "meshnet_offload_fallbacks",
-        "counter",
+    _data_counter(
+        "offload_fallbacks",
         "Batches that the kernel rejected, which were then sent packet by packet.",
-        _read_data_counter("offload_fallbacks"),
     ),
     Metric(
         "meshnet_fastpath_frames",
@@ -433,11 +313,10 @@ METRICS = (
         _read_fastpath_counters({name: name for name in ("untrusted", "source_guard")}),
         ("reason",),
     ),
-    Metric(
-        "meshnet_fastpath_changes",
-        "counter",
+    _control_counter(
+        "fastpath_changes",
         "Times the fast path to a peer was enabled or disabled.",
-        _read_control_counter("fast_path_changes"),
+        key="fast_path_changes",
     ),
     Metric(
         "meshnet_drops",
