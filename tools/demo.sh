@@ -29,7 +29,7 @@ list_obstacles() {
   for pair in ip:iproute2 ping:iputils-ping {unshare,nsenter,setpriv}:util-linux; do
     command -v "${pair%:*}" >/dev/null || echo "${pair%:*} is missing: install the package ${pair#*:}"
   done
-  "$python" -c 'from meshnet.cli.lab.rootless import list_obstacles; print(*list_obstacles("NET_RAW"), sep="\n")'
+  "$python" -c 'from meshnet.cli.lab.commands import list_obstacles; print(*list_obstacles("NET_RAW"), sep="\n")'
 }
 
 tools/bootstrap.sh demo

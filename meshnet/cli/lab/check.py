@@ -7,12 +7,11 @@ import json
 import re
 import shutil
 import subprocess
-import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 
 from rich.text import Text
 
-from meshnet.cli.lab.hosts import terminate
+from meshnet.cli.lab.hosts import iter_attempts, terminate
 from meshnet.cli.lab.impairments import Impairments
 from meshnet.cli.lab.mesh import LabHost, LabMesh
 from meshnet.cli.render import Listing, add_row, format_ms
@@ -125,8 +124,7 @@ def _ping_all(
         share = int(impairments.rate_bits_per_s / 4 / _PING_BITS_PER_S)
         concurrency = min(concurrency, max(share, 1))
     times = []
-    for start in range(0, len(targets), concurrency):
-        batch = targets[start : start + concurrency]
+    for batch in itertools.batched(targets, concurrency, strict=False):
         pings = [_start_ping(*target, impairments) for target in batch]
         times += [_read_mean_rtt_ms(ping, impairments) for ping in pings]
     return times
@@ -155,30 +153,19 @@ def tcp_gigabits_per_s(client: LabHost, server: LabHost) -> float | None:
     address = server.overlay_ipv4
     process = server.namespace.start("iperf3", "-s", "-1", "-B", address)
     try:
-        for _ in _attempts(_SERVER_WAIT_S):
+        for _ in iter_attempts(_SERVER_WAIT_S):
             done = client.namespace.run("iperf3", "-J", "-t", str(_TRANSFER_S), "-c", address)
-            try:
-                result = json.loads(done.stdout)
-            except ValueError:
-                return None
+            result = json.loads(done.stdout)
             received = result.get("end", {}).get("sum_received")
             if received is not None:
                 return float(received["bits_per_second"]) / 1e9
             if "refused" not in result.get("error", ""):
                 return None
-    except subprocess.TimeoutExpired:
+    except subprocess.TimeoutExpired, ValueError:
         return None
     finally:
         terminate([process])
     return None
-
-
-def _attempts(limit_s: float) -> Iterator[None]:
-    """Yield once per retry until ``limit_s`` seconds have passed."""
-    deadline = time.monotonic() + limit_s
-    while time.monotonic() < deadline:
-        yield
-        time.sleep(0.05)
 
 
 def _find_connection(host: LabHost, nickname: str) -> ConnectionReport | None:

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import itertools
+import os
 import re
+import shutil
 import signal
+import subprocess
 import sys
 import time
 from types import FrameType
@@ -21,14 +24,16 @@ from meshnet.cli.lab.hosts import MAX_HOSTS, OPEN_VSWITCH, LabError, Underlay, c
 from meshnet.cli.lab.impairments import Impairments
 from meshnet.cli.lab.mesh import LabMesh
 from meshnet.cli.lab.nat import DEFAULT_KIND, KINDS
-from meshnet.cli.lab.rootless import acquire_privileges
 from meshnet.cli.lab.topology import TOPOLOGIES
 from meshnet.cli.options import Amount
+from meshnet.linux.privileges import advise_on_namespaces, find_tun_problem, is_root_with
 
 _FULL_MESH_TIMEOUT_S = 30.0
 _FAST_PATH_TIMEOUT_S = 10.0
 # A handshake takes several round trips and times out after 5 s.
 MAX_DELAY_MS = 500
+_UNSHARE = ["unshare", "--user", "--map-root-user", "--net"]
+_CAPABILITIES = ("NET_ADMIN", "SYS_ADMIN")
 
 
 class _HostSelection(click.ParamType[str]):
@@ -195,7 +200,7 @@ def run(
         check_tools(("nft", "nftables"))
     if fastpath == "ovs":
         check_tools(OPEN_VSWITCH)
-    acquire_privileges(*(["NET_RAW"] if check else []))  # ping opens a raw socket.
+    _acquire_privileges(*(["NET_RAW"] if check else []))  # ping opens a raw socket.
     # Clean up on every signal, and handle Ctrl-C even if the shell set it to be ignored.
     signal.signal(signal.SIGINT, signal.default_int_handler)
     for number in (signal.SIGTERM, signal.SIGHUP):
@@ -289,3 +294,28 @@ def _serve_until_interrupted(mesh: LabMesh) -> None:
         lab.serve()
     except KeyboardInterrupt:
         click.echo("stopping")
+
+
+def list_obstacles(*extra_capabilities: str) -> list[str]:
+    """Return each missing device or privilege that prevents a lab, with its remedy."""
+    needed = (*_CAPABILITIES, *extra_capabilities)
+    obstacles = [problem] if (problem := find_tun_problem()) else []
+    if not is_root_with(*needed) and shutil.which("unshare"):
+        # AppArmor may permit a user namespace, and deny the use of its capabilities.
+        command = [*_UNSHARE, "unshare", "--net", "true"]
+        probe = subprocess.run(command, capture_output=True, text=True, check=False)
+        if probe.returncode != 0:
+            reason, remedy = " ".join(probe.stderr.split()), advise_on_namespaces(*needed)
+            obstacles.append(f"cannot create a user and network namespace ({reason}): {remedy}")
+    return obstacles
+
+
+def _acquire_privileges(*extra_capabilities: str) -> None:
+    """Return if the process is privileged; otherwise re-execute the command in a user namespace.
+
+    Raises LabError that lists all obstacles, so that a container is recreated only once.
+    """
+    if obstacles := list_obstacles(*extra_capabilities):
+        raise LabError("; ".join(obstacles))
+    if not is_root_with(*_CAPABILITIES, *extra_capabilities):
+        os.execvp(_UNSHARE[0], [*_UNSHARE, sys.executable, "-m", "meshnet", *sys.argv[1:]])

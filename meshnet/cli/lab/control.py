@@ -123,15 +123,12 @@ class LabServer:
     """Serves the control socket of a lab."""
 
     def __init__(self, mesh: LabMesh) -> None:
+        self.name = str(os.getpid())
         self._mesh = mesh
         self._killed: set[LabHost] = set()
         self._listener = socket.socket(socket.AF_UNIX)
         self._listener.bind(str(mesh.directory / _SOCKET))
         self._listener.listen()
-
-    @property
-    def name(self) -> str:
-        return str(os.getpid())
 
     def serve(self) -> None:
         """Handle control requests until a signal arrives. Raises LabError if the emulator exits."""

@@ -9,8 +9,9 @@ import click
 from rich.text import Text
 
 from meshnet.cli.help_text import DocumentedCommand
-from meshnet.cli.lab.control import DIRECTIONS, HostStatus, LabStatus, find_lab
-from meshnet.cli.output import show
+from meshnet.cli.lab.control import DIRECTIONS, HostStatus, find_lab
+from meshnet.cli.options import json_option
+from meshnet.cli.output import print_result, show
 from meshnet.cli.render import Listing, add_row
 
 
@@ -21,8 +22,7 @@ def _lab_options[F: Callable[..., Any]](command: F) -> F:
         metavar="NAME",
         help="The lab to use, if several are running; `meshnet lab run` prints its name.",
     )(command)
-    add_json = click.option("--json", "as_json", is_flag=True, help="Print the output as JSON.")
-    return add_json(command)
+    return json_option(command)
 
 
 @click.command(cls=DocumentedCommand)
@@ -66,7 +66,7 @@ def cut(first: str, second: str | None, name: str | None, as_json: bool) -> None
     hosts = _drop_none(first, second)
     response = find_lab(name).request("cut", *hosts)
     message = f"partitioned {first} from {second or 'all other hosts'}"
-    _print_result(response, as_json, f"{message}; to undo: meshnet lab heal {' '.join(hosts)}")
+    print_result(response, as_json, f"{message}; to undo: meshnet lab heal {' '.join(hosts)}")
 
 
 @click.command("block-udp", cls=DocumentedCommand)
@@ -98,7 +98,7 @@ def block_udp(
     response = find_lab(name).request(f"block-udp {direction}", *hosts)
     path = {"in": f"from {other} to {first}", "out": f"from {first} to {other}"}
     message = "blocked UDP " + path.get(direction, f"between {first} and {other}")
-    _print_result(response, as_json, f"{message}; to undo: meshnet lab heal {' '.join(hosts)}")
+    print_result(response, as_json, f"{message}; to undo: meshnet lab heal {' '.join(hosts)}")
 
 
 @click.command(cls=DocumentedCommand)
@@ -121,7 +121,7 @@ def heal(first: str | None, second: str | None, name: str | None, as_json: bool)
     before = lab.request("status")
     hosts = _drop_none(first, second)
     response = lab.request("heal", *hosts)
-    _print_result(response, as_json, describe_heal(hosts, before["hosts"], response["hosts"]))
+    print_result(response, as_json, describe_heal(hosts, before["hosts"], response["hosts"]))
 
 
 @click.command(cls=DocumentedCommand)
@@ -142,7 +142,7 @@ def kill(host: str, name: str | None, as_json: bool) -> None:
     """
     response = find_lab(name).request("kill", host)
     message = f"killed the node of {host}; to restart it: meshnet lab start {host}"
-    _print_result(response, as_json, message)
+    print_result(response, as_json, message)
 
 
 @click.command(cls=DocumentedCommand)
@@ -161,7 +161,7 @@ def start(host: str, name: str | None, as_json: bool) -> None:
       docs/guides/lab.md#inject-faults
     """
     response = find_lab(name).request("start", host)
-    _print_result(response, as_json, f"the node of {host} is running")
+    print_result(response, as_json, f"the node of {host} is running")
 
 
 @click.command(cls=DocumentedCommand)
@@ -182,7 +182,7 @@ def rebind(host: str, name: str | None, as_json: bool) -> None:
       docs/guides/lab.md#inject-faults
     """
     response = find_lab(name).request("rebind", host)
-    _print_result(response, as_json, f"flushed the NAT mappings of {host}")
+    print_result(response, as_json, f"flushed the NAT mappings of {host}")
 
 
 COMMANDS: list[click.Command] = [status, cut, block_udp, heal, kill, start, rebind]
@@ -205,17 +205,7 @@ def describe_heal(named: Sequence[str], before: list[HostStatus], after: list[Ho
 
 def _list_faults(row: HostStatus) -> list[str]:
     """Return the hosts that a host cannot reach at all, or over UDP."""
-    return [
-        *row["cut_off_from"],
-        *(f"{host} (outbound UDP)" for host in row.get("udp_blocked_to", ())),
-    ]
-
-
-def _print_result(response: LabStatus, as_json: bool, line: str) -> None:
-    if as_json:
-        show(lambda: response, as_json)
-    else:
-        click.echo(line)
+    return [*row["cut_off_from"], *(f"{host} (outbound UDP)" for host in row["udp_blocked_to"])]
 
 
 def _build_table(hosts: list[HostStatus]) -> Listing:
@@ -227,7 +217,7 @@ def _build_table(hosts: list[HostStatus]) -> Listing:
             row["host"],
             Text(row["node"], "green" if row["node"] == "running" else "red"),
             row["underlay"],
-            " ".join(filter(None, (row["nat"], row.get("nat_kind")))) or "-",
+            " ".join(filter(None, (row["nat"], row["nat_kind"]))) or "-",
             row["enter"],
             Text(", ".join(faults := _list_faults(row)) or "-", "red" if faults else ""),
         )

@@ -22,9 +22,9 @@ import shutil
 import subprocess
 import sys
 import time
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import IO, Self
+from typing import IO
 
 from meshnet.cli.lab import link_process, nat
 from meshnet.cli.lab.impairments import Impairments
@@ -32,6 +32,7 @@ from meshnet.cli.lab.partitions import Partitions, build_hub_rules, port_name
 from meshnet.cli.lab.topology import Edge, neighbours
 from meshnet.errors import MeshError
 from meshnet.linux.privileges import explain_denial
+lazy from meshnet.linux.netns import NetworkNamespace, get_netns_path
 
 UNDERLAY_IPV4 = ipaddress.ip_network("192.0.2.0/24")  # RFC 5737 TEST-NET-1
 UNDERLAY_IPV6 = ipaddress.ip_network("2001:db8:1::/64")  # RFC 3849
@@ -47,6 +48,15 @@ _WAIT_S = 10.0
 
 class LabError(MeshError):
     """A lab operation failed. The one-line message includes the remedy."""
+
+
+def iter_attempts(timeout_s: float, interval_s: float = 0.05) -> Iterator[None]:
+    """Yield immediately, and then after each interval until ``timeout_s`` has passed."""
+    deadline = time.monotonic() + timeout_s
+    yield
+    while time.monotonic() < deadline:
+        time.sleep(interval_s)
+        yield
 
 
 def check_tools(*extra: tuple[str, str]) -> None:
@@ -144,9 +154,8 @@ class Namespace:
             raise LabError(f"{arguments[0]}: {' '.join(result.stderr.split())}")
 
     def _wait_until_unshared(self) -> None:
-        deadline = time.monotonic() + _WAIT_S
-        ours = _read_netns_id("self")
-        while time.monotonic() < deadline:
+        ours, holder = Path("/proc/self/ns/net").readlink(), Path(f"/proc/{self.pid}")
+        for _ in iter_attempts(_WAIT_S, 0.005):
             if self._holder.poll() is not None:
                 output = self._holder.stderr.read().decode() if self._holder.stderr else ""
                 reason, remedy = " ".join(output.split()), explain_denial("SYS_ADMIN")
@@ -154,14 +163,13 @@ class Namespace:
                     remedy = "raise the host's sysctl user.max_net_namespaces"
                 raise LabError(f"cannot create a network namespace ({reason}): {remedy}")
             with contextlib.suppress(OSError):
-                is_unshared = _read_netns_id(str(self.pid)) != ours
-                if is_unshared and _read_process_name(self.pid) == "sleep":
+                is_unshared = (holder / "ns/net").readlink() != ours
+                if is_unshared and (holder / "comm").read_bytes() == b"sleep\n":
                     return
-            time.sleep(0.005)
         raise LabError("timed out creating a network namespace")
 
 
-class Underlay:
+class Underlay(contextlib.ExitStack):
     """An emulated underlay: a hub bridge and ``count`` dual-stack hosts, each in a namespace.
 
     With ``edges``, a host has routes only to its neighbours; otherwise all share one subnet. A host
@@ -179,12 +187,12 @@ class Underlay:
         behind_nat: Collection[int] = (),
         nat_kinds: Mapping[int, str] | None = None,
     ) -> None:
+        super().__init__()
         if not 1 <= count <= MAX_HOSTS:
             raise LabError(f"invalid host count {count}: use 1 to {MAX_HOSTS}")
         self._edges = edges
         self._mtu = mtu
         self._impairments = impairments
-        self._stack = contextlib.ExitStack()
         self._rebind_counts = dict.fromkeys(sorted(behind_nat), 0)
         self.nat_kinds = {**dict.fromkeys(behind_nat, nat.DEFAULT_KIND), **(nat_kinds or {})}
         self.cuts = Partitions()
@@ -238,22 +246,15 @@ class Underlay:
         gateway.nft(
             nat.build_gateway_rules(number, self.nat_kinds[number], self._rebind_counts[number])
         )
-        result = gateway.run(sys.executable, "-m", nat.__name__)
-        if result.returncode != 0:
-            raise LabError(f"cannot flush the NAT mappings: {result.stderr.splitlines()[-1]}")
-
-    def close(self) -> None:
-        self._stack.close()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
+        try:
+            with NetworkNamespace(get_netns_path(gateway.pid)) as inside, inside.entered():
+                nat.flush_conntrack()
+        except OSError as error:
+            raise LabError(f"cannot flush the NAT mappings: {error}") from None
 
     def _new_namespace(self) -> Namespace:
         namespace = Namespace()
-        self._stack.callback(namespace.close)
+        self.callback(namespace.close)
         return namespace
 
     def _new_host(self, number: int) -> Namespace:
@@ -326,7 +327,8 @@ class Underlay:
             *link_process.build_arguments(count, self._impairments),
             stdout=subprocess.PIPE,
         )
-        self._stack.callback(_stop_emulator, process)
+        self.callback(process.communicate)
+        self.callback(process.kill)
         assert process.stdout is not None
         # A start-up error arrives through the same pipe.
         if not select.select([process.stdout], (), (), _WAIT_S)[0]:
@@ -348,22 +350,8 @@ def terminate(processes: Sequence[subprocess.Popen[bytes]], *, timeout_s: float 
         process.terminate()
     deadline = time.monotonic() + timeout_s
     for process in processes:
-        with contextlib.suppress(subprocess.TimeoutExpired):
+        try:
             process.wait(max(0.0, deadline - time.monotonic()))
-    for process in processes:
-        if process.poll() is None:
+        except subprocess.TimeoutExpired:
             process.kill()
             process.wait()
-
-
-def _stop_emulator(process: subprocess.Popen[bytes]) -> None:
-    process.kill()
-    process.communicate()
-
-
-def _read_netns_id(process: str) -> str:
-    return str(Path(f"/proc/{process}/ns/net").readlink())
-
-
-def _read_process_name(pid: int) -> str:
-    return Path(f"/proc/{pid}/comm").read_text(encoding="ascii", errors="replace").strip()

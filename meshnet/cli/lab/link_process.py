@@ -20,8 +20,7 @@ import time
 from collections.abc import Sequence
 from random import Random
 
-from meshnet.cli.lab.impairments import Impairments
-from meshnet.cli.lab.link_emulator import EmulatedLink
+from meshnet.cli.lab.impairments import EmulatedLink, Impairments
 from meshnet.cli.lab.partitions import port_name
 from meshnet.core.timers import earliest
 from meshnet.values import Value

@@ -7,9 +7,7 @@ By default it admits only replies, and silently drops unsolicited packets, like 
 
 from __future__ import annotations
 
-import os
-import socket
-import struct
+from meshnet.linux.netlink import Flags, exchange
 
 DEFAULT_KIND = "port-restricted"
 KINDS = ("full-cone", "restricted", DEFAULT_KIND, "symmetric", "masquerade")
@@ -24,11 +22,9 @@ _FIRST_PORT = 20_000
 _PORTS_PER_RANGE = 1_000
 _PORT_RANGES = 40
 
-# linux/netlink.h, linux/netfilter/nfnetlink.h, linux/netfilter/nfnetlink_conntrack.h
+# linux/netlink.h, linux/netfilter/nfnetlink_conntrack.h
 _NETLINK_NETFILTER = 12
 _CONNTRACK_DELETE = 1 << 8 | 2
-_REQUEST_AND_ACKNOWLEDGE = 0x1 | 0x4
-_HEADER = struct.Struct("=IHHII")
 _NFGENMSG = bytes(4)
 
 
@@ -97,15 +93,4 @@ iifname eth0 meta l4proto udp {admits}dnat to {inside_ipv4(number)} : udp dport 
 
 def flush_conntrack() -> None:
     """Flush the conntrack table of the current network namespace. Raises OSError."""
-    body = _HEADER.pack(
-        _HEADER.size + len(_NFGENMSG), _CONNTRACK_DELETE, _REQUEST_AND_ACKNOWLEDGE, 1, 0
-    )
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_NETFILTER) as netlink:
-        netlink.send(body + _NFGENMSG)
-        [error] = struct.unpack_from("=i", netlink.recv(4096), _HEADER.size)
-    if error:
-        raise OSError(-error, os.strerror(-error))
-
-
-if __name__ == "__main__":
-    flush_conntrack()  # The lab runs this in the gateway's namespace.
+    exchange(_CONNTRACK_DELETE, Flags.ACK, _NFGENMSG, _NETLINK_NETFILTER)

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import errno
 import json
 import subprocess
 import time
 from pathlib import Path
 
 from meshnet.cli.lab.hosts import LabError, Namespace, terminate
-from meshnet.linux import genetlink
+lazy from meshnet.linux.kernel import has_openvswitch
 
 _NIC = "nic0"
 _WAIT_S = 10.0
@@ -34,7 +33,7 @@ class OvsInstance:
         self._run("ovsdb-tool", "create", str(database))
         self._start("ovsdb-server", str(database), f"--remote=punix:{directory}/db.sock")
         self.vsctl("--no-wait", "init")
-        self._in_kernel = has_datapath()
+        self._in_kernel = has_openvswitch()
         self.start()
         if not self._in_kernel:
             self._bridge_nic()
@@ -50,8 +49,7 @@ class OvsInstance:
 
     def start(self) -> None:
         """Start ovs-vswitchd, initially or after `kill`."""
-        while time.monotonic() < _MIN_UPTIME_S:
-            time.sleep(_POLL_S)
+        time.sleep(max(0.0, _MIN_UPTIME_S - time.monotonic()))
         system = () if self._in_kernel else ("--disable-system",)
         self._start("ovs-vswitchd", f"unix:{self.directory}/db.sock", *system)
 
@@ -118,14 +116,3 @@ class OvsInstance:
             lines = result.stderr.strip().splitlines() or ["no error output"]
             raise LabError(f"{arguments[0]}: {lines[-1]}")
         return result.stdout
-
-
-def has_datapath() -> bool:
-    """Return True if the kernel has the Open vSwitch datapath. Raises LabError."""
-    try:
-        genetlink.resolve_family("ovs_datapath")
-    except OSError as error:
-        if error.errno != errno.ENOENT:
-            raise LabError(f"no netlink: {error.strerror}") from error
-        return False
-    return True

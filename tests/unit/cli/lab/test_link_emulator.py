@@ -6,8 +6,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshnet.cli.lab.impairments import Impairments
-from meshnet.cli.lab.link_emulator import MAX_FRAMES, MAX_QUEUE_BYTES, MAX_QUEUE_S, EmulatedLink
+from meshnet.cli.lab.impairments import (
+    MAX_FRAMES,
+    MAX_QUEUE_BYTES,
+    MAX_QUEUE_S,
+    EmulatedLink,
+    Impairments,
+)
 
 FRAME = bytes(1250)  # 10,000 bits
 
