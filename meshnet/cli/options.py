@@ -30,6 +30,16 @@ WORKLOAD_HELP = (
 """The epilogue of each command that takes the ends of a flow."""
 _WATCH_INTERVAL_S = 2.0
 
+api_option = click.option(
+    "--api",
+    type=click.Path(path_type=Path, readable=False),
+    envvar="MESHNET_API",
+    help="Unix socket of the node's local API.",
+)
+"""Adds ``--api`` to a command, which receives ``api``."""
+json_option = click.option("--json", "as_json", is_flag=True, help="Print the output as JSON.")
+"""Adds ``--json`` to a command, which receives ``as_json``."""
+
 
 class Amount(click.FloatRange):
     """A click type for a bounded number with an optional ``unit`` suffix. It rejects NaN."""
@@ -62,14 +72,7 @@ def node_options(command: Callable[..., Any]) -> Callable[..., Any]:
             text = f"unexpected response from {host}; check that it runs a compatible version"
             raise ApiError(text, "no_answer") from error
 
-    with_client = click.option(
-        "--api",
-        type=click.Path(path_type=Path, readable=False),
-        envvar="MESHNET_API",
-        help="Unix socket of the node's local API.",
-    )(with_client)
-    add_json = click.option("--json", "as_json", is_flag=True, help="Print the output as JSON.")
-    return add_json(with_client)
+    return json_option(api_option(with_client))
 
 
 def reading_options(command: Callable[..., Any]) -> Callable[..., Any]:

@@ -38,6 +38,19 @@ def show(fetch: Callable[[], object], as_json: bool, watch_s: float | None = Non
         pass  # Ctrl-C is the normal way to stop watching.
 
 
+def show_report[T](
+    fetch: Callable[[], T], to_text: Callable[[T], object], as_json: bool, watch_s: float | None
+) -> None:
+    """Call `show` for the JSON value that ``fetch`` returns, and that ``to_text`` renders."""
+    show(fetch if as_json else lambda: to_text(fetch()), as_json, watch_s)
+
+
+def print_result(result: object, as_json: bool, *lines: str) -> None:
+    """Print the result of a command as JSON, or else the ``lines`` that describe it."""
+    for line in [json.dumps(result, indent=2)] if as_json else lines:
+        click.echo(line)
+
+
 def print_warnings(warnings: Iterable[str]) -> None:
     """Print each warning as one line on stderr. A warning may quote another host."""
     for warning in warnings:

@@ -9,7 +9,6 @@ from meshnet.cli.help_text import DocumentedCommand
 from meshnet.cli.options import WORKLOAD_HELP, Amount, reading_options
 from meshnet.cli.output import show
 from meshnet.client import Client
-from meshnet.errors import ApiError
 from meshnet.features.diagnose import MAX_TIMEOUT_S
 from meshnet.wire.cursor import sanitise
 lazy from meshnet.features.diagnose.model import NOT_REACHED, DiagnosisReport
@@ -64,10 +63,6 @@ def diagnose(
         is_bare_ipv6 = name.count(":") > 1 and not name.startswith("[")
         ends["destination"] = f"[{name}]:{port}" if is_bare_ipv6 else f"{name}:{port}"
     report: DiagnosisReport = client.call("GET", "/v1/diagnose", ends | {"timeout_s": timeout_s})
-    if timeout_s and "timeout_s" not in report:
-        raise ApiError(
-            "the node's release does not support --timeout; omit it, or upgrade the node"
-        )
     if as_json:
         show(lambda: report, as_json)
     else:

@@ -10,7 +10,7 @@ from rich.console import Group
 
 from meshnet.cli.group import CommandGroup
 from meshnet.cli.options import node_options, reading_options, watch_option
-from meshnet.cli.output import print_addresses, show
+from meshnet.cli.output import print_addresses, show_report
 from meshnet.cli.render import Listing, add_row
 from meshnet.client import Client
 from meshnet.report import span
@@ -45,12 +45,7 @@ def show_all(client: Client, as_json: bool, watch_s: float | None) -> None:
     Manual:
       docs/guides/ipam.md
     """
-
-    def fetch() -> object:
-        response = client.call("GET", "/v1/ipam")
-        return response if as_json else _render(response)
-
-    show(fetch, as_json, watch_s)
+    show_report(lambda: client.call("GET", "/v1/ipam"), _render, as_json, watch_s)
 
 
 def _render(response: Mapping[str, Any]) -> object:

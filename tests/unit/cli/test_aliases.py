@@ -5,7 +5,6 @@ from click.testing import CliRunner
 
 from meshnet.__main__ import cli
 from meshnet.client import Client
-from meshnet.errors import ApiError
 
 
 class RequestSentError(Exception):
@@ -51,12 +50,6 @@ def test_both_spellings_send_the_same_request(run, typed, meant):
     first, second = run(typed).exception, run(meant).exception
     assert type(first) is type(second) is RequestSentError
     assert first.args == second.args
-
-
-def test_diagnose_refuses_a_timeout_that_an_older_node_ignores(run, monkeypatch):
-    monkeypatch.setattr(Client, "call", lambda *_: {"verdict": "ok", "first": "", "checks": []})
-    assert run("diagnose web db").exit_code == 0
-    assert isinstance(run("diagnose web db --timeout 5").exception, ApiError)
 
 
 @pytest.mark.parametrize("destination", ["db", "db:", "fd00::7", "[fd00::7]"])
