@@ -29,6 +29,7 @@ _TRANSFER_S = 2
 # With more pairs, only consecutive hosts are measured, because each transfer takes seconds.
 _MAX_MEASURED_PAIRS = 6
 _SERVER_WAIT_S = 5.0
+_POLL_S = 0.05
 
 
 class PairResult(Value):
@@ -153,7 +154,7 @@ def tcp_gigabits_per_s(client: LabHost, server: LabHost) -> float | None:
     address = server.overlay_ipv4
     process = server.namespace.start("iperf3", "-s", "-1", "-B", address)
     try:
-        for _ in iter_attempts(_SERVER_WAIT_S):
+        for _ in iter_attempts(_SERVER_WAIT_S, _POLL_S):
             done = client.namespace.run("iperf3", "-J", "-t", str(_TRANSFER_S), "-c", address)
             result = json.loads(done.stdout)
             received = result.get("end", {}).get("sum_received")

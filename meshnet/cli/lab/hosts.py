@@ -50,7 +50,7 @@ class LabError(MeshError):
     """A lab operation failed. The one-line message includes the remedy."""
 
 
-def iter_attempts(timeout_s: float, interval_s: float = 0.05) -> Iterator[None]:
+def iter_attempts(timeout_s: float, interval_s: float) -> Iterator[None]:
     """Yield immediately, and then after each interval until ``timeout_s`` has passed."""
     deadline = time.monotonic() + timeout_s
     yield

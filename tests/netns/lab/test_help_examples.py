@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from meshnet.cli.lab.fault_commands import COMMANDS
+from meshnet.cli.lab.commands import FAULT_COMMANDS
 from netns.fixtures.lab_command import LabCommand, lab_command
 from netns.fixtures.tools import meshnet
 from support.docs_examples import Example, first_words, list_examples_with_output
 
 RUN_EXAMPLES = list_examples_with_output("lab run")
-CONTROL_EXAMPLES = list_examples_with_output(*(f"lab {command.name}" for command in COMMANDS))
+CONTROL_EXAMPLES = list_examples_with_output(*(f"lab {command.name}" for command in FAULT_COMMANDS))
 
 
 @pytest.fixture(scope="module")

@@ -7,8 +7,8 @@ import pytest
 from rich.console import Console
 
 from meshnet.cli.lab.check import PairResult, build_result_table
+from meshnet.cli.lab.commands import describe_heal
 from meshnet.cli.lab.control import HostStatus
-from meshnet.cli.lab.fault_commands import describe_heal
 
 
 @pytest.mark.parametrize(
@@ -35,6 +35,7 @@ def hosts(**cut_off_from: list[str]) -> list[HostStatus]:
             "node": "running",
             "underlay": "",
             "nat": None,
+            "udp_blocked_to": [],
             "cut_off_from": cut_off_from.get(name, []),
             "enter": "",
             "api": "",
