@@ -20,8 +20,8 @@ def test_allocate_and_release(benchmark: BenchmarkFixture, in_use: int) -> None:
     """Each round allocates 100 addresses and releases 100 others."""
     allocator, numbers = Allocator(BOB.name, RANGE, Allocations(), OwnerMap()), itertools.count()
     allocator.handle_timer(0.0)
-    assert allocator.pending_delta is not None
-    allocator.acknowledge_write(allocator.pending_delta)
+    assert allocator.ownership.pending_delta is not None
+    allocator.ownership.acknowledge_write(allocator.ownership.pending_delta)
     for number in range(in_use):
         assert allocator.allocate(f"old {number}", RANGE, 0.0) is not None
 

@@ -106,7 +106,7 @@ class Node:
     def owned(self):
         """Return the offsets that this node owns, according to its persisted records."""
         parts = self.allocator.ownership.segments(RANGE)
-        if self.allocator.pending_delta is not None:
+        if self.allocator.ownership.pending_delta is not None:
             parts = compute_segments(join(self.fragments)[RANGE], RANGE.num_addresses)
         return {n for p in parts if p.owner == self.name for n in range(p.first, p.last + 1)}
 
@@ -115,7 +115,7 @@ class Node:
     def write(self):
         """Persist the allocator's delta. Return False, publishing nothing, if the disk is full."""
         self.allocator.records.clear()  # Allocations are rediscovered from the containers' ports.
-        if (delta := self.allocator.pending_delta) is None:
+        if (delta := self.allocator.ownership.pending_delta) is None:
             return True
         number, fragment = self.fragments[self.name]
         fragment = fragment.merge(delta)
@@ -136,7 +136,7 @@ class Node:
             # A peer that initialised the range during this write did so concurrently.
             self.host.world.tolerate_if_stale(self.host, self.host.world.get_own_fragments())
         self.store(self.name, (self.next_version(number), fragment))
-        self.allocator.acknowledge_write(delta)
+        self.allocator.ownership.acknowledge_write(delta)
         return True
 
     def next_version(self, number):
@@ -152,7 +152,7 @@ class Node:
         """Remove a peer's fragment mesh-wide. A writer that is still alive republishes it."""
         if peer in self.fragments and list(self.fragments[peer][1]):
             self.store(peer, (self.fragments[peer][0] + 0.5, OwnerMap()))
-            self.allocator.learn(join(self.fragments))
+            self.allocator.ownership.learn(join(self.fragments))
 
     def gossip(self):
         for peer in self.host.known_hosts:
@@ -177,7 +177,7 @@ class Node:
             self.store(
                 self.name, (self.next_version(number), fragment.merge(self.fragments[self.name][1]))
             )
-        self.allocator.learn(join(self.fragments))
+        self.allocator.ownership.learn(join(self.fragments))
         self.drain()
 
     # The model of the driver.
@@ -233,7 +233,7 @@ class Node:
         """Remove a peer permanently, as `reset`, `rmpeer` or an expired peer lease does."""
         if not self.is_enabled("removal_order"):
             self.remove_fragment(peer)
-        self.allocator.remove(peer)
+        self.allocator.ownership.remove(peer)
         is_written = self.write()
         if (
             peer in self.fragments

@@ -571,7 +571,7 @@ class Addresses:
                 self._notify()
 
     def _merge_channel(self) -> None:
-        self._allocator.learn(read_owners(self._channel))
+        self._allocator.ownership.learn(read_owners(self._channel))
         self._notify()
 
     def _merge_hidden(self, value: OwnerMap) -> None:
@@ -587,7 +587,7 @@ class Addresses:
             now = clock.now()
             self._describe_mesh()
             allocator.handle_timer(now)
-            has_delta = allocator.pending_delta is not None
+            has_delta = allocator.ownership.pending_delta is not None
             try:
                 await self._persister.flush()
             except MeshError:
@@ -658,7 +658,7 @@ class Addresses:
             await self.mesh.wait_synced()
             await self._channel.wait_consistent()
             self._merge_channel()
-            self._allocator.remove(None)
+            self._allocator.ownership.remove(None)
 
     async def _leave(self) -> None:
         # Otherwise this peer would ask its successor for the addresses in use here.

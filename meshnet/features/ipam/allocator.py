@@ -7,7 +7,7 @@ The driver owns the clock, the disk and the mesh. After each call to `Allocator`
 `next_deadline`, it
 
 1. calls `handle_timer`, then retries each pending `allocate` and `claim`;
-2. writes ``pending_delta`` to the channel and ``records`` to the journal;
+2. writes ``ownership.pending_delta`` to the channel and ``records`` to the journal;
 3. returns addresses to callers, responds to peers, sends ``requests`` and reports ``lost``.
 
 So after a crash at any point, no caller or peer holds an address or ownership record that is not on
@@ -108,7 +108,7 @@ class _Election:
 
 
 class Allocator:
-    """One peer's IPAM state machine. ``ownership`` and ``uses`` may be read for reports.
+    """One peer's IPAM state machine. The driver exchanges the owner map with its ``ownership``.
 
     ``uses`` holds the journal's allocations, overridden by those found on container ports.
     ``owner_map`` is the channel's value once it is up to date. ``range_`` initialises the mesh's
@@ -182,27 +182,6 @@ class Allocator:
         if not self.may_initialise:
             self.may_initialise = True
             self._election.quiet_since = now
-
-    def learn(self, owner_map: OwnerMap) -> None:
-        """Merge the replicated map of IP address owners after it has changed."""
-        self.ownership.learn(owner_map)
-
-    @property
-    def pending_delta(self) -> OwnerMap | None:
-        """The IP ownership records still to be written to the replicated owner map, or None."""
-        return self.ownership.pending_delta
-
-    def acknowledge_write(self, delta: OwnerMap) -> None:
-        """Acknowledge that the IP ownership ``delta`` is on disk. More may be pending by now."""
-        self.ownership.acknowledge_write(delta)
-
-    def remove(self, *peers: PeerName | None) -> None:
-        """Release the IP ranges of removed peers, which may include this one, to their successors.
-
-        None selects the ranges whose owner is unknown. A peer's state fragment may be dropped
-        from the replicated channel once ``pending_delta`` is on disk.
-        """
-        self.ownership.remove(*peers)
 
     def allocate(self, id_: str, subnet: Network, now: float) -> Address | None:
         """Allocate an address in ``subnet`` to ``id_``, or return the one it already has.

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-
 from meshnet.aio import clock
 from meshnet.aio.tasks import iter_cooperatively
 from meshnet.feature import Node
@@ -20,8 +18,6 @@ from meshnet.features.ipam.allocations import Use
 from meshnet.http.messages import Request
 from meshnet.values import Value
 
-_Handler = Callable[[Node, Request], Awaitable[object]]
-
 
 class _AddressRequest(Value):
     """The request body to allocate any IP in ``subnet``, or to claim a specific ``address``."""
@@ -37,16 +33,6 @@ class _IdRequest(Value):
     id: str
 
 
-def _translate_errors(handler: _Handler) -> _Handler:
-    """Wrap a route's handler in `translate_ipam_errors`."""
-
-    async def handle(node: Node, request: Request) -> object:
-        with translate_ipam_errors():
-            return await handler(node, request)
-
-    return handle
-
-
 def _check_user_id(id_: str) -> str:
     """Return a user-supplied IP allocation id. Raises ValueError if it is reserved for the node."""
     if is_reserved(id_):
@@ -55,7 +41,7 @@ def _check_user_id(id_: str) -> str:
     return id_
 
 
-@_translate_errors
+@translate_ipam_errors()
 async def allocate_address(node: Node, request: Request) -> object:
     """Allocate any free address to an id."""
     body, service = request.read(_AddressRequest), await node.shared(service_of).start()
@@ -66,7 +52,7 @@ async def allocate_address(node: Node, request: Request) -> object:
     return {"id": id_, "address": str(address)}
 
 
-@_translate_errors
+@translate_ipam_errors()
 async def claim_address(node: Node, request: Request) -> object:
     """Allocate a specific address to an id."""
     body = request.read(_AddressRequest)
@@ -79,7 +65,7 @@ async def claim_address(node: Node, request: Request) -> object:
     return {"id": id_, "address": str(address)} | ({"warnings": [warning]} if warning else {})
 
 
-@_translate_errors
+@translate_ipam_errors()
 async def release_addresses(node: Node, request: Request) -> object:
     """Release the addresses of an id."""
     id_, service = _check_user_id(request.read(_IdRequest).id), node.shared(service_of).running
@@ -87,7 +73,7 @@ async def release_addresses(node: Node, request: Request) -> object:
     return {"id": id_, "addresses": list(map(str, released))}
 
 
-@_translate_errors
+@translate_ipam_errors()
 async def look_up_id(node: Node, request: Request) -> object:
     """Return the addresses of an id."""
     id_, service = request.read(_IdRequest).id, node.shared(service_of).running
@@ -95,7 +81,7 @@ async def look_up_id(node: Node, request: Request) -> object:
     return {"id": id_, "addresses": list(map(str, found))}
 
 
-@_translate_errors
+@translate_ipam_errors()
 async def show_state(node: Node, _request: Request) -> object:
     """Return the range, its owners, and this host's allocations."""
     if (service := node.shared(service_of).running) is None:

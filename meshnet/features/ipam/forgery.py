@@ -58,10 +58,5 @@ def report_forgers(channel: Channel[OwnerMap]) -> Iterator[Trouble]:
     for writer in list_forgers(channel):
         text = f"the peer {writer.short} claims addresses with a forged version, which is ignored"
         advice = "Stop that peer, and delete its data on another host. Reset it before it rejoins."
-        yield Trouble(
-            "forged-version",
-            text,
-            about=str(writer),
-            advice=advice,
-            command=f"meshnet rmpeer --data {writer}",
-        )
+        command = f"meshnet rmpeer --data {writer}"
+        yield Trouble("forged-version", text, about=str(writer), advice=advice, command=command)

@@ -48,6 +48,10 @@ def _find_overlapping(segments: list[Segment], first: int, last: int) -> slice:
     return slice(start, bisect_right(segments, last, key=attrgetter("first")))
 
 
+def _select_owned(segments: list[Segment], owner: PeerName) -> RangeSet:
+    return RangeSet((each.first, each.last) for each in segments if each.owner == owner)
+
+
 class Ownership:
     """This peer's view of address ownership, and the free lists of the addresses that it owns.
 
@@ -92,13 +96,9 @@ class Ownership:
         """Increases whenever the owners may have changed."""
         self._seems_used = seems_used
         """Detects use by a host that has not claimed the address, such as one without IPAM."""
-        self._restored: dict[Network, RangeSet] = {}
-        """Offsets owned since the start. After a rollback, another peer may own them by now."""
         self.learn(owner_map)
-        for range_, owned in self._owned.items():
-            restored = self._restored[range_] = RangeSet()
-            for interval in owned:
-                restored.add(*interval)
+        self._restored = {range_: RangeSet(owned) for range_, owned in self._owned.items()}
+        """Offsets owned since the start. After a rollback, another peer may own them by now."""
 
     def learn(self, owner_map: OwnerMap) -> None:
         """Merge the replicated IP owner map, which holds all records this peer has received."""
@@ -226,7 +226,9 @@ class Ownership:
     def remove(self, *peers: PeerName | None) -> None:
         """Mark removed peers' addresses as unowned, so that their successors reclaim them.
 
-        None selects addresses of unknown owner. Concurrent removals write identical records.
+        The peers may include this one, and None selects addresses of unknown owner. Concurrent
+        removals write identical records. A peer's fragment may be dropped from the channel once
+        ``pending_delta`` is on disk.
         """
         removed = set(peers)
         for range_, segments in list(self._segments.items()):
@@ -334,9 +336,8 @@ class Ownership:
     def _reclaim(self) -> None:
         """Reclaim one batch of unowned intervals. `acknowledge_write` starts the next batch."""
         for range_ in list(self._segments):
-            batch = RangeSet()
-            for segment in islice(self._iter_reclaimable(range_), MAX_BATCH):
-                batch.add(segment.first, segment.last)
+            segments = islice(self._iter_reclaimable(range_), MAX_BATCH)
+            batch = RangeSet((each.first, each.last) for each in segments)
             self._write(range_, list(batch), self._me)
 
     def _iter_reclaimable(self, range_: Network) -> Iterator[Segment]:
@@ -391,16 +392,10 @@ class Ownership:
     def _refresh(self, range_: Network) -> None:
         """Recompute an IP range's per-owner intervals and free list from the owner map."""
         self.revision += 1
-        unowned = RangeSet()
-        for segment in self._segments.get(range_, []):
-            if segment.owner == NO_OWNER:
-                unowned.add(segment.first, segment.last)
+        unowned = _select_owned(self._segments.get(range_, []), NO_OWNER)
         size = get_range_size(range_)
         segments = self._segments[range_] = compute_segments(self._owner_map[range_], size)
-        ours = RangeSet()
-        for segment in segments:
-            if segment.owner == self._me:
-                ours.add(segment.first, segment.last)
+        ours = _select_owned(segments, self._me)
         free_list = self._free_lists.get(range_)
         if free_list is None:
             # Start at an offset derived from the peer name.

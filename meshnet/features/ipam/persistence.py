@@ -80,9 +80,9 @@ class Persister:
         """Write pending IP allocator changes to disk. Raises StateError; the next call retries."""
         async with self._lock:
             try:
-                while (delta := self._allocator.pending_delta) is not None:
+                while (delta := self._allocator.ownership.pending_delta) is not None:
                     await self._channel.update(OwnerMap.write, delta)
-                    self._allocator.acknowledge_write(delta)
+                    self._allocator.ownership.acknowledge_write(delta)
                     self._unsaved.apply(delta)
                     await self._write_backup()
                     await asyncio.sleep(0)  # Without a disk, nothing else separates the batches.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from operator import itemgetter
 
 Interval = tuple[int, int]
@@ -16,10 +16,12 @@ class RangeSet:
 
     __slots__ = ("_intervals", "count")
 
-    def __init__(self) -> None:
+    def __init__(self, intervals: Iterable[Interval] = ()) -> None:
         self._intervals: list[Interval] = []
         self.count = 0
         """The number of integers in the set."""
+        for first, last in intervals:
+            self.add(first, last)
 
     def __iter__(self) -> Iterator[Interval]:
         """Iterate over the integer set's intervals in order. No two overlap or adjoin."""

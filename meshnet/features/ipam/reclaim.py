@@ -85,7 +85,7 @@ class Reclaimer:
     async def check(self, now: float) -> None:
         """Reclaim stale owners' addresses, and delete obsolete fragments. May raise StateError."""
         # The limit of versions rises without an event.
-        self._allocator.learn(read_owners(self._channel))
+        self._allocator.ownership.learn(read_owners(self._channel))
         known = self._mesh.nicknames().keys()
         owners = self._list_owners()
         stale = {each for each in owners if each not in known or each in self._non_participants}
@@ -101,8 +101,8 @@ class Reclaimer:
     async def release(self, owners: Sequence[PeerName | None]) -> None:
         """Release the addresses of ``owners`` in batches. May raise StateError."""
         for start in range(0, len(owners), MAX_BATCH):
-            self._allocator.learn(read_owners(self._channel))
-            self._allocator.remove(*owners[start : start + MAX_BATCH])
+            self._allocator.ownership.learn(read_owners(self._channel))
+            self._allocator.ownership.remove(*owners[start : start + MAX_BATCH])
             await asyncio.sleep(0)
             await self._flush()
 

@@ -29,7 +29,7 @@ def form_tree(count, fanout=4, rounds=12, **newcomer_options):
         allocators[name] = allocator
     for now in range(rounds):
         for allocator in allocators.values():
-            allocator.learn(owners)
+            allocator.ownership.learn(owners)
         for name, allocator in allocators.items():
             for range_ in allocator.ownership.ranges:
                 addresses[name] = allocator.allocate("host", range_, now)
@@ -39,9 +39,9 @@ def form_tree(count, fanout=4, rounds=12, **newcomer_options):
                 requests.append(peer)
                 response = allocators[peer].handle_request(name, request, now)
                 allocator.handle_response(peer, request, response, now)
-            if (delta := allocator.pending_delta) is not None:
+            if (delta := allocator.ownership.pending_delta) is not None:
                 owners.apply(delta)
-                allocator.acknowledge_write(delta)
+                allocator.ownership.acknowledge_write(delta)
     return list(addresses.values()), list(allocators.values()), requests
 
 
