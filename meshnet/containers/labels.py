@@ -54,7 +54,7 @@ HEALTH_STATES = ("starting", "healthy", "unhealthy")
 # These networks exist on every host, so they say nothing about a container's application.
 DEFAULT_NETWORKS = ("bridge", "none", "podman")
 # Every host stores these addresses, and a container's default route uses only one of them.
-_MAX_LOCAL_ADDRESSES = 16
+MAX_LOCAL_ADDRESSES = 16
 
 
 class ContainerDescription(Value):
@@ -68,16 +68,16 @@ class ContainerDescription(Value):
 
 
 def describe_container(
-    inspected: Mapping[str, Any], label_keys: Collection[str] = (), current: Labels = ()
+    inspected: Mapping[str, Any], label_keys: Collection[str] = ()
 ) -> ContainerDescription:
     """Extract a container's metadata from the inspect document of Docker or podman.
 
     The host name includes the domain name, if the container has one. It is empty if the container
-    shares the host's UTS namespace. The other arguments are those of `select_labels`. Raises
+    shares the host's UTS namespace. ``label_keys`` is passed to `select_labels`. Raises
     LookupError, TypeError or AttributeError if the document is malformed.
     """
     config, state = inspected["Config"], inspected.get("State") or {}
-    image, labels = extract_image_and_labels(config, label_keys, current)
+    labels = config.get("Labels") or {}
     hostname = config.get("Hostname") or ""
     if (inspected.get("HostConfig") or {}).get("UTSMode") == "host":
         hostname = ""
@@ -86,9 +86,9 @@ def describe_container(
         hostname = f"{hostname}.{domain}"
     health = (state.get("Health") or state.get("Healthcheck") or {}).get("Status")
     return ContainerDescription(
-        image,
-        labels,
-        find_project(config.get("Labels") or {}),
+        config["Image"][:_MAX_LABEL_BYTES],
+        select_labels(labels, label_keys),
+        find_project(labels),
         hostname if is_publishable(hostname) else "",
         health if health in HEALTH_STATES else "",
     )
@@ -108,7 +108,7 @@ def map_runtime_addresses(inspected: Mapping[str, Any]) -> dict[Address, str]:
         for key in ("IPAddress", "GlobalIPv6Address")
         if settings.get(key)
     ]
-    return dict(pairs[:_MAX_LOCAL_ADDRESSES])
+    return dict(pairs[:MAX_LOCAL_ADDRESSES])
 
 
 def _get_networks(inspected: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -149,14 +149,6 @@ def is_publishable(text: str) -> bool:
         return is_clean(text) and len(text.encode()) <= _MAX_LABEL_BYTES
     except UnicodeEncodeError:
         return False
-
-
-def extract_image_and_labels(
-    config: Mapping[str, Any], label_keys: Collection[str] = (), current: Labels = ()
-) -> tuple[str, Labels]:
-    """Extract the image name and selected labels from a container's ``Config`` object."""
-    labels = select_labels(config.get("Labels") or {}, label_keys, current)
-    return config["Image"][:_MAX_LABEL_BYTES], labels
 
 
 def select_labels(

@@ -152,7 +152,7 @@ async def _handle_request(
         check_request(name, body)
         return await method(body)
     except ValidationError as error:
-        reason = f"malformed request from Docker: {error}"
+        reason = f"malformed request from Docker: invalid body: {error}"
     except (TimeoutError, StateError) as error:  # Peers are unreachable, or the disk is full.
         reason = f"{UNAVAILABLE}: {error}"
         restarter.request_scan()

@@ -20,6 +20,7 @@ from meshnet.containers.docker_client import (
 from meshnet.containers.labels import (
     DECLARATION_PREFIX,
     DEFAULT_NETWORKS,
+    MAX_LOCAL_ADDRESSES,
     SHORT_ID_CHARACTERS,
     Labels,
     is_one_off,
@@ -44,8 +45,6 @@ from meshnet.linux.firewall.tables import GATEWAY_BRIDGE
 from meshnet.troubles import Trouble
 
 _POLL_INTERVAL_S = 3.0
-# Every host stores these addresses, and a container's default route uses only one of them.
-_MAX_LOCAL_ADDRESSES = 16
 # The container's DNS queries wait meanwhile. Its siblings declare their services again on starting.
 _DECLARATION_TIMEOUT_S = 2.0
 _PROJECT_LABEL, _SERVICE_LABEL = "com.docker.compose.project", "com.docker.compose.service"
@@ -299,14 +298,13 @@ class MetadataUpdater:
         self, container: str, others: list[NetworkEndpoint]
     ) -> tuple[Address, ...]:
         # A container's inspect document omits the gateway bridge.
-        members = (await self._api.read(f"/networks/{GATEWAY_BRIDGE}") or {}).get(
-            "Containers"
-        ) or {}
+        gateway = await self._api.read(f"/networks/{GATEWAY_BRIDGE}") or {}
+        members = gateway.get("Containers") or {}
         addresses = (
             *list_member_addresses(members.get(container) or {}),
             *(address for each in others for address in each.addresses),
         )
-        return addresses[:_MAX_LOCAL_ADDRESSES]
+        return addresses[:MAX_LOCAL_ADDRESSES]
 
 
 async def _list_unnamed_services(

@@ -2,54 +2,44 @@
 
 from __future__ import annotations
 
-from msgspec import ValidationError
+from types import NoneType
+from typing import Any, get_args
 
-_Shape = type | list["_Shape"] | dict[str, "_Shape"]
-"""A JSON type, a list of one shape, or an object. A field with ``?`` may be absent or null."""
+from msgspec import convert, defstruct
 
-_POOLS: _Shape = [{"Pool": str, "AddressSpace?": str, "Gateway?": str}]
+
+def _declare(**fields: Any) -> Any:
+    """Return the type of a JSON object. A field that may be null may also be absent."""
+    declared = [
+        (name, kind, None) if NoneType in get_args(kind) else (name, kind)
+        for name, kind in fields.items()
+    ]
+    return defstruct("Request", declared, kw_only=True)
+
+
+_TEXT, _OPTIONS = str | None, dict | None
+_POOL: Any = _declare(Pool=str, AddressSpace=_TEXT, Gateway=_TEXT)
+_POOLS = list[_POOL] | None
+_INTERFACE = _declare(Address=_TEXT, AddressIPv6=_TEXT, MacAddress=_TEXT)
 # Only the fields that the drivers read are listed, because Docker's releases add others.
-_SHAPES: dict[str, _Shape] = {
-    "IpamDriver.RequestPool": {"Pool?": str, "SubPool?": str, "Options?": dict},
-    "IpamDriver.RequestAddress": {"PoolID": str, "Address?": str, "Options?": dict},
-    "IpamDriver.ReleaseAddress": {"Address": str},
-    "NetworkDriver.CreateNetwork": {
-        "NetworkID": str,
-        "IPv4Data?": _POOLS,
-        "IPv6Data?": _POOLS,
-        "Options?": dict,
-    },
-    "NetworkDriver.DeleteNetwork": {"NetworkID": str},
-    "NetworkDriver.CreateEndpoint": {
-        "EndpointID": str,
-        "Interface": {"Address?": str, "AddressIPv6?": str, "MacAddress?": str},
-        "Options?": dict,
-    },
-    "NetworkDriver.Join": {
-        "EndpointID": str,
-        "NetworkID?": str,
-        "SandboxKey?": str,
-        "Options?": dict,
-    },
-    "NetworkDriver.DeleteEndpoint": {"EndpointID": str},
+_REQUESTS = {
+    "IpamDriver.RequestPool": _declare(Pool=_TEXT, SubPool=_TEXT, Options=_OPTIONS),
+    "IpamDriver.RequestAddress": _declare(PoolID=str, Address=_TEXT, Options=_OPTIONS),
+    "IpamDriver.ReleaseAddress": _declare(Address=str),
+    "NetworkDriver.CreateNetwork": _declare(
+        NetworkID=str, IPv4Data=_POOLS, IPv6Data=_POOLS, Options=_OPTIONS
+    ),
+    "NetworkDriver.DeleteNetwork": _declare(NetworkID=str),
+    "NetworkDriver.CreateEndpoint": _declare(
+        EndpointID=str, Interface=_INTERFACE, Options=_OPTIONS
+    ),
+    "NetworkDriver.Join": _declare(
+        EndpointID=str, NetworkID=_TEXT, SandboxKey=_TEXT, Options=_OPTIONS
+    ),
+    "NetworkDriver.DeleteEndpoint": _declare(EndpointID=str),
 }
 
 
 def check_request(method: str, body: object) -> None:
     """Raise ValidationError if a field that ``method`` reads is missing or has the wrong type."""
-    _check_value("the body", body, _SHAPES.get(method, object))
-
-
-def _check_value(name: str, value: object, shape: _Shape) -> None:
-    if isinstance(shape, dict) and isinstance(value, dict):
-        for key, inner in shape.items():
-            field = key.removesuffix("?")
-            if value.get(field) is not None:
-                _check_value(field, value[field], inner)
-            elif not key.endswith("?"):
-                raise ValidationError(f"{field} is missing")
-    elif isinstance(shape, list) and isinstance(value, list):
-        for item in value:
-            _check_value(f"an item of {name}", item, shape[0])
-    elif not (isinstance(shape, type) and isinstance(value, shape)):
-        raise ValidationError(f"{name} has the wrong type")
+    convert(body, _REQUESTS.get(method, Any))

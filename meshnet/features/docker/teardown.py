@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from typing import NamedTuple
+from collections.abc import Coroutine
+from typing import Any, NamedTuple
 
 from meshnet.containers.docker_client import API_ERRORS, format_filters
 from meshnet.errors import ApiError
@@ -23,19 +24,20 @@ class MeshNetwork(NamedTuple):
 
 def list_networks() -> list[MeshNetwork]:
     """Return the networks that use the network driver or the IPAM driver. Raises ApiError."""
-    try:
-        return asyncio.run(_list_networks())
-    except API_ERRORS as error:
-        raise ApiError(f"cannot list Docker's networks: {_describe_error(error)}") from None
+    return _run(_list_networks(), "list Docker's networks")
 
 
 def remove_network(network: MeshNetwork) -> None:
     """Disconnect a network's containers, which keep running, and remove it. Raises ApiError."""
+    _run(_remove_network(network), f"remove Docker network {network.name}")
+
+
+def _run[T](calls: Coroutine[Any, Any, T], operation: str) -> T:
     try:
-        asyncio.run(_remove_network(network))
+        return asyncio.run(calls)
     except API_ERRORS as error:
-        reason = _describe_error(error)
-        raise ApiError(f"cannot remove Docker network {network.name}: {reason}") from None
+        reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
+        raise ApiError(f"cannot {operation}: {reason}") from None
 
 
 async def _list_networks() -> list[MeshNetwork]:
@@ -59,7 +61,3 @@ async def _remove_network(network: MeshNetwork) -> None:
         with contextlib.suppress(ValueError):
             await api.write("POST", f"/networks/{network.id}/disconnect", body)
     await api.write("DELETE", f"/networks/{network.id}")
-
-
-def _describe_error(error: Exception) -> str:
-    return getattr(error, "strerror", None) or str(error) or type(error).__name__

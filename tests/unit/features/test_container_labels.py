@@ -3,7 +3,11 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshnet.containers.labels import extract_image_and_labels, may_be_truncated, select_labels
+from meshnet.containers.labels import (
+    describe_container,
+    may_be_truncated,
+    select_labels,
+)
 
 NEEDED = (
     "com.docker.compose.service",
@@ -19,17 +23,15 @@ NEEDED = (
 
 def test_service_and_pod_labels_take_priority_over_shorter_labels() -> None:
     needed, others = dict.fromkeys(NEEDED, "s" * 63), {f"k{n}": "v" for n in range(500)}
-    _, selected = extract_image_and_labels({"Image": "nginx", "Labels": others | needed})
+    selected = select_labels(others | needed)
     assert dict(selected).items() >= needed.items()
     assert 1000 < sum(len(f"{key}={value}, ") for key, value in selected) <= 1024
 
 
 def test_oversized_and_invalid_labels_are_dropped() -> None:
     labels = {"app": "x" * 300, "k8s-app": "a\nb", "half": "\ud800", "tier": "back"}
-    assert extract_image_and_labels({"Image": "nginx", "Labels": labels}) == (
-        "nginx",
-        (("tier", "back"),),
-    )
+    description = describe_container({"Config": {"Image": "nginx", "Labels": labels}})
+    assert (description.image, description.labels) == ("nginx", (("tier", "back"),))
 
 
 @given(
