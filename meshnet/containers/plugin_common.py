@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from meshnet.client import Client
 from meshnet.containers.address_spec import DEFAULT_LINK_OPTIONS, InterfaceConfig, LinkOptions
 from meshnet.containers.interface_key import InterfaceKey
-from meshnet.containers.veth import VethPair, get_link, open_veth, remove_port, translate_errors
+from meshnet.containers.veth import get_link, open_veth, remove_port, translate_errors
 from meshnet.errors import ApiError, ConfigError, shorten
 
 # Long enough for a node to restart during an upgrade; podman does not retry.
@@ -32,7 +32,7 @@ class AttachResult(NamedTuple):
 
     config: InterfaceConfig
     bridge: str
-    macs: tuple[str, str, str]
+    macs: tuple[str, ...]
 
 
 def create_client(options: Mapping[str, Any]) -> Client:
@@ -116,7 +116,8 @@ def attach_interface(
                 "inside the container, its host name may resolve to its address on another "
                 "network: run it with --no-hosts if it announces that address to the mesh"
             )
-        return AttachResult(config, node["bridge"], _read_macs(veth, node["bridge"]))
+        ends = get_link(node["bridge"]), get_link(veth.port), veth.inner()
+        return AttachResult(config, node["bridge"], tuple(each.mac.hex(":") for each in ends))
 
 
 def detach_ports(client: Client, *ports: str) -> None:
@@ -137,8 +138,3 @@ def _parse_mac(text: str) -> bytes | None:
         if len(mac) == 6 and any(mac) and not mac[0] & 1:
             return mac
     raise ConfigError(f"invalid unicast MAC address {text!r}: use one such as 02:11:22:33:44:55")
-
-
-def _read_macs(veth: VethPair, bridge: str) -> tuple[str, str, str]:
-    bridge_mac, port_mac = get_link(bridge).mac, get_link(veth.port).mac
-    return bridge_mac.hex(":"), port_mac.hex(":"), veth.inner().mac.hex(":")

@@ -12,6 +12,7 @@ from typing import Any
 lazy import shutil
 
 from meshnet.containers.labels import (
+    SHORT_ID_CHARACTERS,
     ContainerDescription,
     describe_container,
     find_user_network,
@@ -30,7 +31,6 @@ _RUNTIMES = ("docker", "podman")
 _RUNTIME_TIMEOUT_S = 20.0
 # The id appears twice in a port's alias, and the addresses need the remaining space.
 _MAX_ID_CHARACTERS = 40
-_SHORT_ID = 12
 
 
 class Target(Value):
@@ -153,7 +153,11 @@ def _build_target(runtime: str, found: Mapping[str, Any], label_keys: Collection
     if not _is_local(pid, found["Id"]):
         raise ConfigError("the container runs on another host, so attach it there")
     is_ambiguous = name.isdecimal() or (NETNS_DIR / name).exists()
-    id_ = found["Id"][:_SHORT_ID] if len(name) > _MAX_ID_CHARACTERS or is_ambiguous else name
+    id_ = (
+        found["Id"][:SHORT_ID_CHARACTERS]
+        if len(name) > _MAX_ID_CHARACTERS or is_ambiguous
+        else name
+    )
     description, host_config = describe_container(found, label_keys), found.get("HostConfig") or {}
     # The runtime's own paths are writable even if the container's mounts are read-only.
     hosts = Path(found.get("HostsPath") or _get_etc_path(pid, "hosts"))
@@ -165,7 +169,7 @@ def _build_target(runtime: str, found: Mapping[str, Any], label_keys: Collection
         resolv_conf=Path(found.get("ResolvConfPath") or _get_etc_path(pid, "resolv.conf")),
         dns_servers=tuple(host_config.get("Dns") or ()),
         pid=pid,
-        container=f"{runtime}/{found['Id'][:_SHORT_ID]}",
+        container=f"{runtime}/{found['Id'][:SHORT_ID_CHARACTERS]}",
         network=find_user_network(found),
         hosts=None if is_mounted or is_pinned else hosts,
         local_addresses=tuple(map(str, map_runtime_addresses(found))),

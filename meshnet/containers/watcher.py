@@ -224,7 +224,8 @@ class ContainerWatcher:
                     return
                 backoff_s = compute_backoff_s(retries, min_s=min_s, max_s=_MAX_BACKOFF_S)
                 retries = 0 if is_done else retries + 1
-                await _wait_for(job.is_due, backoff_s)
+                with contextlib.suppress(TimeoutError):
+                    await asyncio.wait_for(job.is_due.wait(), backoff_s)
         finally:
             del self._jobs[id_]
 
@@ -306,7 +307,8 @@ class ContainerWatcher:
     async def _wait_for_subscriber(self, timeout_s: float) -> None:
         if not self._subscribers:
             self._has_new_subscriber.clear()
-            await _wait_for(self._has_new_subscriber, timeout_s)
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._has_new_subscriber.wait(), timeout_s)
 
     async def _read_events(self) -> None:
         """Read one event stream to its end. Raises one of `API_ERRORS` if it cannot be opened."""
@@ -361,9 +363,3 @@ class ContainerWatcher:
         with contextlib.suppress(OSError):
             return self.pid_file.stat().st_mtime_ns if self.pid_file else None
         return None
-
-
-async def _wait_for(event: asyncio.Event, timeout_s: float) -> None:
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(timeout_s):
-            await event.wait()

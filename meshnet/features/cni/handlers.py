@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import os
 import re
 import time
 from collections.abc import Callable, Mapping
@@ -23,6 +22,7 @@ from meshnet.containers.plugin_common import (
 )
 from meshnet.containers.veth import get_link, open_veth, translate_errors
 from meshnet.errors import ApiError, ConfigError, MeshError
+from meshnet.features.cni import PROGRAM
 from meshnet.features.cni import protocol as cni
 from meshnet.features.cni.options import NetworkOptions
 from meshnet.features.cni.outage import record_outage, record_presence
@@ -34,7 +34,6 @@ lazy from meshnet.containers.container_dns import set_dns_server
 lazy from meshnet.containers.targets import Target
 lazy from meshnet.linux.shaping import limit_rate
 
-_PROGRAM = "meshnet-cni"
 # containerd calls STATUS every 5 s, without a timeout of its own.
 _STATUS_TIMEOUT_S = 0.7
 # A failed STATUS makes a Kubernetes node NotReady, which a restart of meshnet's pod must not do.
@@ -65,8 +64,7 @@ def dispatch(call: Invocation) -> object:
 
 
 def _find_namespace(call: Invocation) -> Path:
-    # `Path.exists` raises OSError for a name that is too long.
-    if not os.path.exists(path := Path(call.namespace)):  # noqa: PTH110
+    if not (path := Path(call.namespace)).exists():
         raise CniError(
             cni.UNKNOWN_CONTAINER, f"CNI_NETNS {path} not found: has the container exited?"
         )
@@ -75,7 +73,7 @@ def _find_namespace(call: Invocation) -> Path:
 
 def _add(call: Invocation, key: InterfaceKey, client: Client) -> object:
     mappings, options = cni.get_port_mappings(call), NetworkOptions(call)
-    print_warnings(_PROGRAM, options.warnings)
+    print_warnings(PROGRAM, options.warnings)
     params: dict[str, object] = {
         "addresses": options.addresses,
         "pools": options.pools,
@@ -109,11 +107,12 @@ def _add(call: Invocation, key: InterfaceKey, client: Client) -> object:
                 else error.strerror
             )
             raise CniError(cni.IO_FAILURE, f"cannot limit the bandwidth: {reason}") from None
-    print_warnings(_PROGRAM, result.config["warnings"])
+    print_warnings(PROGRAM, result.config["warnings"])
     # `ctr` identifies the namespace by process, and ignores the DNS settings in the result.
     process = re.fullmatch(r"/proc/(\d+)/ns/net", call.namespace)
     if process and (server := result.config["name_server"]):
-        _set_dns_server(process[1], server, result.config["domain"])
+        with contextlib.suppress(ConfigError):  # The file is shared with the host, or read-only.
+            set_dns_server(Target.process(process[1]), server, result.config["domain"])
     return cni.build_result(call, key.port, result)
 
 
@@ -139,11 +138,6 @@ def _retry_during_restart(attach: Callable[[], AttachResult], client: Client) ->
             if is_late or error.code not in _RESTART_CODES:
                 raise
         time.sleep(_RETRY_S)
-
-
-def _set_dns_server(pid: str, server: str, domain: str) -> None:
-    with contextlib.suppress(ConfigError):  # The file is shared with the host, or read-only.
-        set_dns_server(Target.process(pid), server, domain)
 
 
 def _delete(_call: Invocation, key: InterfaceKey, client: Client) -> None:

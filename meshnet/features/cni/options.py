@@ -79,7 +79,9 @@ class NetworkOptions:
             self.link = self.link.replaced(
                 has_ipv6=False, announce_interval_s=_POD_ANNOUNCE_INTERVAL_S
             )
-        self.has_masquerade = self._read_masquerade(call)
+        self.has_masquerade = True
+        with self._warn_on_error("ipMasq"):
+            self.has_masquerade = not cni.is_disabled(call, "ipMasq")
         self.ingress_limit = _read_limit(call, "ingress")
         self.egress_limit = _read_limit(call, "egress")
 
@@ -114,12 +116,6 @@ class NetworkOptions:
         except CniError as error:
             self.warnings.append(f"{key} is ignored: {error}")
             return kind()
-
-    def _read_masquerade(self, call: Invocation) -> bool:
-        is_disabled = False
-        with self._warn_on_error("ipMasq"):
-            is_disabled = cni.is_disabled(call, "ipMasq")
-        return not is_disabled
 
     def _read_addresses(self, call: Invocation, ipam: Mapping[str, Any]) -> list[str]:
         """Return the requested addresses from the first source that has any (CONVENTIONS.md)."""

@@ -164,7 +164,8 @@ def _check_path(copy: Path, bin_dir: Path) -> None:
 
 def _ensure_copy(copy: Path) -> bool:
     """Write the copy unless it exists; return True if it was written."""
-    if copy.exists() and _is_named_by_plugin(copy):
+    is_named_by_plugin = read_file(copy.parent.parent / PROGRAM) == _build_script(copy, PROGRAM)
+    if copy.exists() and is_named_by_plugin:
         return False
     copy.parent.mkdir(mode=0o700, exist_ok=True)
     incomplete = copy.with_name(_INCOMPLETE)
@@ -179,10 +180,6 @@ def _ensure_copy(copy: Path) -> bool:
     sync_directory(copy.parent.parent)
     _verify_copy(copy)
     return True
-
-
-def _is_named_by_plugin(copy: Path) -> bool:
-    return read_file(copy.parent.parent / PROGRAM) == _build_script(copy, PROGRAM)
 
 
 def _verify_copy(copy: Path) -> None:

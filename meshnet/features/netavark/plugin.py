@@ -112,11 +112,9 @@ def _build_key(request: Mapping[str, Any]) -> InterfaceKey:
 
 def _set_up(request: Mapping[str, Any], namespace: Path) -> object:
     network, options, key = request["network"], request["network_options"], _build_key(request)
-    settings, aliases, short_id = (
-        MeshNetwork(network),
-        options.get("aliases") or (),
-        key.container[:12],
-    )
+    settings = MeshNetwork(network)
+    aliases = options.get("aliases") or ()
+    short_id = key.container[:12]
     ignored = [
         f"the option {name} of --network is ignored" for name in options.get("options") or ()
     ]
