@@ -8,6 +8,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from difflib import get_close_matches
 from ipaddress import ip_address
+from itertools import batched
 
 import attrs
 
@@ -46,6 +47,8 @@ from meshnet.troubles import join_names
 _CLUSTER_NAME = re.compile(r"([a-z0-9-]+)(?:\.([a-z0-9-]+)(?:\.svc(?:\.[a-z0-9.-]+)?)?)?")
 _NOT_A_NAME = Finding("skipped", "the destination is not a DNS name")
 _NO_SERVICE = Finding("skipped", "the destination is not a service")
+# Comparing a name with this many others takes about 1 ms.
+_BATCH_NAMES = 20
 _LOOPBACK = ip_address("127.0.0.1"), ip_address("::1")
 
 
@@ -377,7 +380,8 @@ class Resolver:
             qualifiers |= {project, workload.entry.network.lower(), _get_namespace(workload)}
         known |= {each.name for each in self._services.values()}
         known |= {format_service_name(each) for each in self._services.values()}
-        async for batch in iter_cooperatively([] if similar else _split(sorted(known - {name}))):
+        candidates = [] if similar else sorted(known - {name})
+        async for batch in iter_cooperatively(batched(candidates, _BATCH_NAMES, strict=False)):
             similar = next(iter(get_close_matches(name, [similar, *batch], 1)), "")
         suggestion = f"Did you mean {similar}?" if similar else ""
         is_internal = "." not in name or text.endswith(suffix) or "svc" in name.split(".")
@@ -495,11 +499,6 @@ def _count_backends(name: str, ready: int, remedy: str) -> Finding:
     if not ready:
         return Finding("failed", f"the service {name} has no ready backend", "no-backend", remedy)
     return Finding("ok", f"the service {name} has {ready} ready backend{'s' * (ready > 1)}")
-
-
-def _split(names: Sequence[str]) -> Iterable[Sequence[str]]:
-    """Yield batches whose comparison with a name takes about 1 ms."""
-    return (names[at : at + 20] for at in range(0, len(names), 20))
 
 
 def _select_host(workloads: list[Workload], host: str) -> list[Workload]:

@@ -16,15 +16,22 @@ from meshnet.aio import clock
 from meshnet.aio.json_codec import load_message, pack_message, read_message
 from meshnet.aio.mesh import Mesh
 from meshnet.aio.rpc import Question
-from meshnet.errors import DeliveryError, reason_of
+from meshnet.errors import DeliveryError, MeshError, reason_of
 from meshnet.feature import Node
 from meshnet.features.attach import provide_ports
 from meshnet.features.diagnose import rpc
-from meshnet.features.diagnose.firewall import inspect_routes, trace_flows
 from meshnet.features.diagnose.model import parse_address
-from meshnet.features.diagnose.rpc import PathState, ServiceRequest, ServiceResponse
+from meshnet.features.diagnose.rpc import (
+    TO_HOST,
+    Flow,
+    PathState,
+    ServiceRequest,
+    ServiceResponse,
+    Trace,
+)
 from meshnet.features.dns import DOMAIN, PrivateNames, get_local_containers
 from meshnet.features.endpoints import HOST_ID, ContainerStatus, Entry, endpoints_of
+from meshnet.features.firewall import provide_firewall
 from meshnet.features.ipam import to_attachment_id
 from meshnet.features.kubernetes import (
     READY,
@@ -41,13 +48,15 @@ from meshnet.features.view import (
     read_container_listeners,
     read_listeners,
 )
-from meshnet.ids import PeerName
+from meshnet.ids import Address, PeerName
 from meshnet.linux.addresses import host_addresses
 from meshnet.linux.containers.interfaces import ContainerInterface, read_container_interface
 from meshnet.linux.containers.processes import ProcessTable
+from meshnet.linux.firewall import inspection, iptables
 from meshnet.linux.firewall.forwarding import is_ipv6_enabled
+from meshnet.linux.firewall.trace import Probe, trace_probes
 from meshnet.linux.links import Link, find_link, find_link_by_index
-from meshnet.linux.netlink import pack_u32
+from meshnet.linux.netlink import pack_u32, parse_u32
 from meshnet.linux.routing.routes import lookup_route
 from meshnet.report import ExplainCause
 
@@ -129,7 +138,7 @@ async def _inspect(node: Node, request: rpc.InspectRequest) -> rpc.HostState:
         not any(r.state == "active" and ":" in r.prefix for r in routes.values())
         or is_ipv6_enabled(),
         *await asyncio.to_thread(_check_overlay_routes, mesh.interface, request.remotes),
-        *await asyncio.to_thread(inspect_routes, node, outside),
+        *await asyncio.to_thread(_inspect_routes, node, outside),
     )
 
 
@@ -321,6 +330,79 @@ def _find_similar(keys: Collection[str], query: ServiceRequest) -> str:
     namesakes = [f"{name}.{namespace}" for namespace, name in known if name == query.name]
     close = [f"{name}.{query.namespace}" for name in get_close_matches(query.name, local, 1)]
     return next(iter(namesakes + close), "")
+
+
+def trace_flows(mesh: Mesh, flows: Sequence[Flow]) -> tuple[Trace, ...] | None:
+    """Return a trace for each flow, or None if the host has no firewall. Raises DeliveryError."""
+    if (port := mesh.port) is None:
+        return None
+    try:
+        unseen = inspection.list_link_layer_tables()
+        # `has_foreign_rules` ignores iptables-legacy on a kernel without nftables.
+        has_legacy = any(map(iptables.is_legacy_in_use, (4, 6)))
+        if not (unseen or has_legacy or inspection.has_foreign_rules()):
+            return None
+        if (link := find_link(mesh.interface)) is None:
+            return (Trace("unknown", f"{mesh.interface} does not exist"),) * len(flows)
+        probes = {
+            flow: probe
+            for flow in flows
+            for probe in [_build_probe(flow, link.mac)]
+            if not flow.is_bridged or inspection.is_bridge_filtered(link, probe.source.version)
+        }
+        fates = trace_probes(link.name, [*probes.values()], port.write_frames) if probes else []
+    except ValueError:
+        raise DeliveryError("malformed message: a flow is invalid") from None
+    except (OSError, MeshError) as error:
+        return (Trace("unknown", reason_of(error)),) * len(flows)
+    passed = Trace("passed")
+    if unseen:
+        passed = Trace("unknown", f"the probe does not cover the table {' '.join(unseen[0])}")
+    lost = Trace("unknown", "the host has no route for the probe, or discarded it before routing")
+    traces = {
+        flow: passed if fate.has_passed else Trace("dropped", fate.rule) if fate.rule else lost
+        for flow, fate in zip(probes, fates, strict=True)
+    }
+    return tuple(traces.get(flow, passed) for flow in flows)
+
+
+def _inspect_routes(
+    node: Node, outside: Sequence[Address]
+) -> tuple[dict[str, str], tuple[str, ...]]:
+    """Return the `HostState.next_hops` and the `HostState.isolated` of outside addresses."""
+    next_hops, isolated = {}, []
+    for address in outside:
+        index, next_hop, *_ = lookup_route(str(address), 0) or (None, None)
+        if next_hop:
+            next_hops[str(address)] = str(ip_address(next_hop))
+        if index and _is_isolated(node, address, parse_u32(index)):
+            isolated.append(str(address))
+    return next_hops, tuple(isolated)
+
+
+def _is_isolated(node: Node, address: Address, index: int) -> bool:
+    """Return True if the node drops the overlay's packets for ``address`` on the device ``index``.
+
+    A probe cannot show that, because it ends before the postrouting hook.
+    """
+    service = node.shared(provide_firewall).running
+    if service is None or service.outcome is None or (host := service.interfaces) is None:
+        return False
+    boundary, device = service.outcome.boundaries[address.version], find_link_by_index(index)
+    if device is None or device.kind != "bridge" or not boundary.guards_bridges:
+        return False
+    is_exempt = any(address in each for each in boundary.list_bridge_exemptions(host))
+    return not is_exempt and device.name not in (host.overlay.name, *host.uplinks.bridges)
+
+
+def _build_probe(flow: Flow, host_mac: bytes) -> Probe:
+    source, destination = ip_address(flow.source), ip_address(flow.destination)
+    mac = host_mac if flow.via == TO_HOST else b""
+    if flow.is_bridged and len(mac := bytes.fromhex(flow.via)) != len(host_mac):
+        raise ValueError(flow.via)
+    if source.version != destination.version or not 0 < flow.port < 2**16:
+        raise ValueError(flow)
+    return Probe(source, destination, flow.protocol, flow.port, mac)
 
 
 class PathMeter:
