@@ -3,7 +3,7 @@
 The program (`overlay`, `commands`) starts a *peer process* (`peer`), and calls it over a socket
 (`calls`). That process owns a private network namespace (`namespaces`), where it applies the mesh's
 services and policies. A command also gets private `files`, and optionally `egress`; its overlay
-lasts as long as its `processes`. The library removes departed programs (`meshnet.aio.reaper`).
+lasts as long as its processes. The library removes departed programs (`meshnet.aio.reaper`).
 
 - Offers: nothing to other features.
 - Needs: `dns` for name resolution; `endpoints` for the program's record; `firewall` for the parser

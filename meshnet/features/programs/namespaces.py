@@ -67,11 +67,6 @@ def create_namespaces() -> list[int]:
     return fds
 
 
-def enter_netns(fd: int) -> None:
-    """Move the calling thread into a network namespace. Raises OSError."""
-    os.setns(fd, os.CLONE_NEWNET)
-
-
 def permit_unprivileged_sockets() -> None:
     """Let a command without capabilities bind low ports and ping, in this thread's namespace."""
     groups = f"{os.getegid()} {os.getegid()}"

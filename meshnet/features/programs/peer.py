@@ -14,11 +14,13 @@ import contextlib
 import logging
 import os
 import socket
+import stat
 import sys
 from collections.abc import Awaitable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from ipaddress import ip_address, ip_interface
+from pathlib import Path
 from time import time
 from typing import assert_never
 
@@ -28,6 +30,7 @@ import uvloop
 from meshnet.aio.config import MeshConfig
 from meshnet.aio.mesh import Mesh
 from meshnet.aio.net.sockets import compute_gso_max_bytes
+from meshnet.aio.process.pidfd import open_pidfd
 from meshnet.aio.tasks import wait_first, wait_readable
 from meshnet.errors import ConfigError, JoinError, MeshError, sole
 from meshnet.features.dns import PORT as DNS_PORT
@@ -35,7 +38,7 @@ from meshnet.features.dns import Resolver
 from meshnet.features.endpoints import PROGRAM_ID, Endpoints, Entry
 from meshnet.features.ipam import BOOK, Addresses, parse_range
 from meshnet.features.policy import ProgramEnforcer
-from meshnet.features.programs import calls, egress, namespaces, processes, translators
+from meshnet.features.programs import calls, egress, namespaces
 from meshnet.features.programs.namespaces import DEVICE
 from meshnet.features.services import ProgramBalancer, Services
 from meshnet.ids import (
@@ -71,6 +74,8 @@ _LINGER_S = 5.0
 _LINGER_POLL_S = 0.01
 # One of each IP version.
 _MAX_ADVERTISED = 2
+# No event reports that a process has moved to another namespace.
+_RESCAN_INTERVAL_S = 10.0
 
 
 def main(calls_fd: int, pidfd: int) -> None:
@@ -101,7 +106,7 @@ class PeerProcess:
         try:
             self._namespaces = namespaces.create_namespaces()
             self._threads = ThreadPoolExecutor(
-                initializer=namespaces.enter_netns, initargs=(self._namespaces[-1],)
+                initializer=os.setns, initargs=(self._namespaces[-1], os.CLONE_NEWNET)
             )
             uvloop.run(self._run())
         except* (MeshError, OSError) as errors:
@@ -126,7 +131,7 @@ class PeerProcess:
     async def _wait_for_exit(self) -> None:
         await wait_readable([self._pidfd])
         if self._is_command:
-            await processes.wait_until_namespace_is_empty()
+            await _wait_until_namespace_is_empty()
 
     async def _leave(self) -> None:
         if (mesh := self._mesh) is not None:
@@ -160,7 +165,7 @@ class PeerProcess:
             raise ConfigError(f"invalid labels: {error}") from None
         services = await enter(Services(endpoints, open_socket=self._open_socket))
         balancer = await enter(ProgramBalancer(services, DEVICE, own, self._warn))
-        egress_device = translators.DEVICE if self._has_egress else ""
+        egress_device = egress.DEVICE if self._has_egress else ""
         enforcer = await enter(ProgramEnforcer(addresses, DEVICE, egress_device, self._warn))
         await enforcer.load()
         if self._has_egress:
@@ -378,3 +383,33 @@ async def _fail_on_conflict(addresses: Addresses) -> None:
         if lost.use.id == PROGRAM_ID:
             reason = f"another host allocated {lost.use.address} during a partition"
             raise JoinError(f"the program has lost its address, as {reason}: join again")
+
+
+async def _wait_until_namespace_is_empty() -> None:
+    """Wait until the processes that a command leaves behind, such as a daemon, have exited."""
+    while (pidfd := await asyncio.to_thread(_open_any_process)) is not None:
+        with os.fdopen(pidfd, "rb", buffering=0), contextlib.suppress(TimeoutError):
+            _release_stderr()
+            await asyncio.wait_for(wait_readable([pidfd]), _RESCAN_INTERVAL_S)
+
+
+def _open_any_process() -> int | None:
+    """Return a pidfd for a process in this thread's network namespace, or None."""
+    # Each namespace has its own inode for this file. Unlike ns/net, it needs no ptrace access.
+    inode = Path("/proc/thread-self/net/dev").stat().st_ino
+    seen: set[Path] = set()
+    # A process may fork and exit during the scan, so only a listing without new entries is final.
+    while unseen := set(Path("/proc").glob("[0-9]*")) - seen:
+        seen |= unseen
+        for process in unseen:
+            with contextlib.suppress(OSError):
+                if (process / "net/dev").stat().st_ino == inode:
+                    return open_pidfd(int(process.name))
+    return None
+
+
+def _release_stderr() -> None:
+    """Close standard error if it is a pipe, whose reader would otherwise wait for the daemon."""
+    if sys.stderr and stat.S_ISFIFO(os.fstat(sys.stderr.fileno()).st_mode):
+        with Path(os.devnull).open("wb") as null:
+            os.dup2(null.fileno(), sys.stderr.fileno())
