@@ -11,6 +11,8 @@ from __future__ import annotations
 import base64
 from typing import Any
 
+from msgspec import convert, structs
+
 from meshnet.ports import Rng
 from meshnet.values import Value
 from meshnet.wire.identity import psk_of_key_text
@@ -86,6 +88,19 @@ class Keyring(Value, secret=("secrets", "target")):
         )
 
 
+class _StoredKeyring(Value, secret=("secrets",)):
+    """The JSON form of a `Keyring`, with the fields in the same order. ``target`` is an index."""
+
+    secrets: list[object]
+    target: int
+    created_at: float
+    serial: int
+    revision: str
+    pause_after: str
+    is_automatic: bool
+    mtu: int = 0
+
+
 def create_keyring(secret: MeshSecret, wall_now: float, rng: Rng) -> Keyring:
     """Return the first keyring of a lineage, which holds only ``secret``."""
     return Keyring((secret,), secret, wall_now, 0, rng(_REVISION_BYTES).hex())
@@ -111,32 +126,14 @@ def pack_keyring(keyring: Keyring) -> dict[str, Any]:
     } | ({"mtu": keyring.overlay_mtu} if keyring.overlay_mtu else {})
 
 
-def parse_keyring(content: Any) -> Keyring:
+def parse_keyring(content: object) -> Keyring:
     """Decode a keyring from a JSON object, ignoring unknown keys. Raises ValueError."""
-    match content:
-        case {
-            "secrets": [_] | [_, _] as packed,
-            "target": int(target),
-            "created_at": float(created_at) | int(created_at),
-            "serial": int(serial),
-            "revision": str(revision),
-            "pause_after": str(pause_after),
-            "is_automatic": bool(is_automatic),
-        } if 0 <= target < len(packed) and revision.isalnum():
-            if not isinstance(mtu := content.get("mtu", 0), int):
-                raise ValueError("invalid MTU in the keyring")
-            secrets = tuple(map(unpack_secret, packed))
-            return Keyring(
-                secrets,
-                secrets[target],
-                created_at,
-                serial,
-                revision,
-                pause_after,
-                is_automatic,
-                mtu,
-            )
-    raise ValueError("invalid keyring")
+    stored = convert(content, _StoredKeyring)
+    packed, target, *other_fields = structs.astuple(stored)
+    if not (0 <= target < len(packed) <= 2 and stored.revision.isalnum()):
+        raise ValueError("invalid keyring")
+    secrets = tuple(map(unpack_secret, packed))
+    return Keyring(secrets, secrets[target], *other_fields)
 
 
 def unpack_secret(packed: object) -> MeshSecret:

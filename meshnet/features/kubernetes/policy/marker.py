@@ -6,7 +6,6 @@ depend on its API server. A host without a marker has never listed them, and fai
 
 from __future__ import annotations
 
-import contextlib
 import logging
 from pathlib import Path
 
@@ -19,9 +18,7 @@ _log = logging.getLogger("meshnet")
 
 def read_marker(state_dir: Path) -> bool | None:
     """Return whether the cluster had NetworkPolicies when this host last listed them, or None."""
-    with contextlib.suppress(OSError):
-        return next((value for value, name in _FILES.items() if (state_dir / name).exists()), None)
-    return None
+    return next((value for value, name in _FILES.items() if (state_dir / name).exists()), None)
 
 
 def write_marker(state_dir: Path, *, has_policies: bool | None) -> None:
