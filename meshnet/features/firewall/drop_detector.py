@@ -99,30 +99,14 @@ class DropDetector:
         name, traffic = host.overlay.name, {path.traffic for path in blocked}
         firewall, troubles = survey.manager or "the host firewall", []
         if dropped := dict.fromkeys(text for key, text in _DESCRIPTIONS.items() if key in traffic):
-            text = f"{firewall} drops {', '.join(dropped)}"
-            troubles.append(
-                Trouble(
-                    "host-firewall",
-                    text,
-                    about=name,
-                    advice=advice,
-                    command=command,
-                    lasts_s=lasts_s,
-                )
-            )
+            troubles.append(Trouble("host-firewall", f"{firewall} drops {', '.join(dropped)}"))
         if Traffic.BRIDGED in traffic:
             text = f"{firewall} drops packets forwarded from {name} to {name}"
-            troubles.append(
-                Trouble(
-                    "bridge-filtered",
-                    text,
-                    about=name,
-                    advice=advice,
-                    command=command,
-                    lasts_s=lasts_s,
-                )
-            )
-        return troubles
+            troubles.append(Trouble("bridge-filtered", text))
+        return [
+            each.replaced(about=name, advice=advice, command=command, lasts_s=lasts_s)
+            for each in troubles
+        ]
 
     def _update_verdicts(self, host: Interfaces) -> None:
         targets, verdicts = list(self._list_targets(host)), self._verdicts
