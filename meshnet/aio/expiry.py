@@ -23,7 +23,7 @@ from weakref import WeakSet
 
 from meshnet.aio import clock
 from meshnet.aio.channel import Channel
-from meshnet.aio.stream import KeyFeed
+from meshnet.aio.key_feed import KeyFeed
 from meshnet.core.engine.engine import Engine
 from meshnet.core.timers import Timers
 from meshnet.crdt.base import KeyChange

@@ -21,9 +21,9 @@ with suspend_garbage_collection():
     from meshnet.errors import MeshError, reason_of
     from meshnet.features import load
     from meshnet.node.arch_check import check_architecture
-    from meshnet.node.exit_records import record_error
     from meshnet.node.feature_supervisor import STOP_TIMEOUT_S
     from meshnet.node.gc_tuning import free_import_memory
+    from meshnet.node.last_error import record_error
     from meshnet.node.logs import start_logging
     from meshnet.node.run import run
     from meshnet.settings.core import TOKEN

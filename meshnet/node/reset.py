@@ -16,8 +16,8 @@ from meshnet.errors import ListenError, MeshError
 from meshnet.http.unix import remove_stale
 from meshnet.linux.links import list_links
 from meshnet.linux.orphan_bridges import find_unused_bridges
-from meshnet.node.exit_records import clear_error
 from meshnet.node.host.cleanup import remove_host_state
+from meshnet.node.last_error import clear_error
 from meshnet.settings.options import fail
 from meshnet.settings.paths import get_crashes_path
 from meshnet.store.wipe import lock_for_wipe

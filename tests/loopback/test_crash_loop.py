@@ -9,7 +9,7 @@ import pytest
 
 from meshnet import client
 from meshnet.errors import ApiError
-from meshnet.node.exit_records import MIN_CRASHES, WINDOW_S, find_crash_troubles
+from meshnet.node.crash_loop import MIN_CRASHES, WINDOW_S, find_crash_troubles
 
 
 def run_service(directory: Path, *, kill: bool) -> bool:

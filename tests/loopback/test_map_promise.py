@@ -352,7 +352,7 @@ def test_watch_reports_no_write_that_is_refused(other_keys):
 
 @pytest.mark.parametrize("prefix", ["", "other/"])
 def test_stalled_watcher_holds_bounded_memory_and_ends_up_with_the_contents(prefix, monkeypatch):
-    monkeypatch.setattr("meshnet.aio.stream.MIN_COMBINED_BYTES", 10 * PAGE_BYTES)
+    monkeypatch.setattr("meshnet.aio.key_feed.MIN_COMBINED_BYTES", 10 * PAGE_BYTES)
 
     async def test():
         async with mesh() as peer:
