@@ -91,7 +91,7 @@ async def _diagnose(node: Node, source: str, destination: str, timeout_s: float)
     if sources and (targets or outside):
         if resolution.is_mesh_name:
             findings["name"] += checks.check_dns_servers(evidence)
-        findings["endpoint"] += checks.check_endpoints(evidence)
+        findings["endpoint"] += checks.check_endpoints(evidence, resolution.is_balanced)
         findings["path"] += checks.check_paths(evidence)
         findings["mtu"] += checks.check_mtu(evidence)
         findings["policy"] += await _test_policy(
@@ -125,7 +125,7 @@ async def _gather_evidence(
     workloads, pairs = ends.list_workloads(), ends.list_host_pairs()
     ports = tuple({each.port for each in ends.targets if each.port})
     outside = tuple(str(each.address) for each in ends.outside)
-    remotes = tuple(str(a) for each in workloads for a in each.entry.addresses)[: rpc.MAX_ITEMS]
+    remotes = ends.list_remotes()
 
     def build_request(end: Workload) -> rpc.InspectRequest:
         ids = tuple(each.entry.id for each in workloads if each.peer == end.peer)

@@ -20,6 +20,7 @@ from meshnet.errors import DeliveryError, MeshError, reason_of
 from meshnet.feature import Node
 from meshnet.features.attach import provide_ports
 from meshnet.features.diagnose import rpc
+from meshnet.features.diagnose.container_routes import inspect_container_routes
 from meshnet.features.diagnose.model import parse_address
 from meshnet.features.diagnose.rpc import (
     TO_HOST,
@@ -111,6 +112,14 @@ async def _inspect(node: Node, request: rpc.InspectRequest) -> rpc.HostState:
     async def inspect_senders() -> tuple[rpc.SenderState, ...]:
         return tuple(filter(None, [await _inspect_sender(node, each) for each in entries]))
 
+    async def inspect_routes() -> dict[str, rpc.ContainerRoutes]:
+        remotes, found = list(filter(None, map(parse_address, request.remotes))), {}
+        for entry in entries:
+            if (port := _find_port(node, entry.id)) is not None:
+                arguments = table, port.index, entry.addresses, remotes
+                found[entry.id] = await asyncio.to_thread(inspect_container_routes, *arguments)
+        return {id_: routes for id_, routes in found.items() if routes is not None}
+
     entries = list(filter(None, map(endpoints.get, request.ids))) if endpoints else []
     # Each takes long on a busy host, and all share the client's timeout.
     states, senders, paths, traces = await asyncio.gather(
@@ -139,6 +148,7 @@ async def _inspect(node: Node, request: rpc.InspectRequest) -> rpc.HostState:
         or is_ipv6_enabled(),
         *await asyncio.to_thread(_check_overlay_routes, mesh.interface, request.remotes),
         *await asyncio.to_thread(_inspect_routes, node, outside),
+        await inspect_routes(),  # It needs the process table, which `inspect_endpoints` has filled.
     )
 
 

@@ -95,6 +95,16 @@ class SenderState(Value):
     has_gateway: bool = False
 
 
+class ContainerRoutes(Value):
+    """The requested remotes that a container does not route through its mesh interface.
+
+    It has no route to the ``unrouted``, and routes the ``diverted`` through another interface.
+    """
+
+    unrouted: tuple[str, ...] = ()
+    diverted: tuple[str, ...] = ()
+
+
 class Unanswered(Value):
     """Connection attempts without a response in the last `UNANSWERED_WINDOW_S` seconds."""
 
@@ -136,7 +146,8 @@ class HostState(Value):
     ``routes`` maps each requested outside address to its subnet route, if it has one.
     ``unrouted`` are the requested remotes outside its routes to the overlay, such as ``networks``.
     ``next_hops`` maps outside addresses to their routers. ``isolated`` are the outside addresses on
-    the host's container bridges that it closes to the overlay.
+    the host's container bridges that it closes to the overlay. ``container_routes`` has the ids of
+    the containers whose routing tables the host has read, which an older host never does.
     """
 
     mtu: int
@@ -155,6 +166,7 @@ class HostState(Value):
     networks: tuple[str, ...] = ()
     next_hops: dict[str, str] | None = None
     isolated: tuple[str, ...] = ()
+    container_routes: dict[str, ContainerRoutes] | None = None
 
 
 class ServiceRequest(Value):

@@ -5,7 +5,7 @@ import shutil
 import pytest
 
 from meshnet.troubles import LONGEST_STAY_AWAY_S
-from netns.fixtures.attaching import Site
+from netns.fixtures.attaching import AUTO, Site
 from netns.fixtures.deployment import Deployment
 from netns.fixtures.diagnosis import Case, Clients, DiagnosisContract, compare, configure, diagnose
 from netns.fixtures.routing import get_ruleset, receive_all
@@ -68,3 +68,22 @@ class TestUserSpace(DiagnosisContract):
             tcp, udp = compare(lab, clients, cases)
         assert not two.namespace.run(program, "-D", *rule).returncode
         assert (tcp[:2], udp[:2]) == (("failed", "host-firewall"), ("ok", ""))
+
+
+def test_diagnose_checks_the_routes_of_a_container_with_a_narrow_subnet(site):
+    one, two = site.host(1, *AUTO), site.host(2, *AUTO, target=1)
+    web, db = site.box(), site.box()
+    one.attach(web, "10.40.0.9/12", names=["web"])
+    two.attach(db, "10.33.5.7/24", names=["db"])
+    db.run("ip", "route", "del", "default")
+    wait_until(lambda: "10.33.5.7" in one.get_endpoints(), 30, "the server's record")
+
+    def check_endpoints(source, destination):
+        report = one.call_api("GET", "diagnose", source=source, destination=destination)
+        return next((c["status"], c["cause"]) for c in report["checks"] if c["check"] == "endpoint")
+
+    assert check_endpoints("web", "db:5432") == ("failed", "no-route")
+    assert check_endpoints("db", "web:80") == ("failed", "no-route")
+    assert not db.run("ip", "route", "add", "10.32.0.0/12", "dev", "ethmesh").returncode
+    assert web.reaches("10.33.5.7")
+    assert check_endpoints("web", "db:5432") == ("ok", "")
