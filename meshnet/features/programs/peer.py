@@ -63,8 +63,8 @@ from meshnet.ports import Offload
 from meshnet.tap.device import Tap
 lazy from meshnet.features.routes import RouteClient, Routes
 
-# A peer that sends nothing costs two of these, which is as long as `Mesh.wait_connected` waits.
-_SYNC_CHECK_INTERVAL_S = 5.0
+# As long as `Mesh.wait_connected` and `Addresses.allocate` wait.
+_SYNC_TIMEOUT_S = 10.0
 # Longer than nodes take to initialise their range.
 _RANGE_TIMEOUT_S = 5.0
 # Enough on a LAN. A peer that is slower to connect must not delay every program.
@@ -315,14 +315,12 @@ class PeerProcess:
 
 async def wait_while_syncing(mesh: Mesh) -> None:
     """Wait for the first sync, however large the mesh is. Raises TimeoutError if it stalls."""
-    channels = None
     while True:
+        progress = mesh.get_sync_progress()
         try:
-            return await mesh.wait_synced(timeout_s=_SYNC_CHECK_INTERVAL_S)
+            return await mesh.wait_synced(timeout_s=_SYNC_TIMEOUT_S)
         except TimeoutError:
-            previous = channels
-            channels = mesh.report()["channels"]
-            if channels == previous:
+            if mesh.get_sync_progress() == progress:
                 raise
 
 
