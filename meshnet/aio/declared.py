@@ -7,7 +7,6 @@ locked mesh only admins change them (wire.md section 8.6).
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterable, Mapping
 from itertools import batched
@@ -70,6 +69,7 @@ class DeclaredStore[T](ABC):
         self._parsed: dict[str, T | None] = {}
         """Filled on demand, because parsing thousands of records at once would delay frames."""
         self._channels: ServiceRecords | None = None
+        self._is_unreadable = False
         self._opening = asyncio.Lock()
 
     async def __aenter__(self) -> Self:
@@ -85,9 +85,11 @@ class DeclaredStore[T](ABC):
         if not self._has_channel:
             self.is_loaded.set()
         try:
-            with contextlib.suppress(MeshError):  # The services report an unreadable channel.
+            try:
                 await wait_first(*(self._mesh.wait_for_channel(*each) for each in SERVICE_CHANNELS))
                 await self._open()
+            except MeshError:  # The services report it.
+                self._is_unreadable = True
             self.is_loaded.set()
             await asyncio.Event().wait()
         finally:
@@ -96,7 +98,9 @@ class DeclaredStore[T](ABC):
     @property
     def is_behind(self) -> bool:
         """True while this host has received updates that the store does not show yet."""
-        return self._channels.is_behind if self._channels else self._has_channel
+        if self._channels is not None:
+            return self._channels.is_behind
+        return self._has_channel and not self._is_unreadable
 
     @property
     def _has_channel(self) -> bool:
