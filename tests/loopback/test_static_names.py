@@ -2,8 +2,10 @@
 
 import asyncio
 import json
+import time
 from contextlib import AsyncExitStack
 from ipaddress import ip_address
+from types import SimpleNamespace
 
 import pytest
 from loopback.test_adoption_orders import write
@@ -13,6 +15,7 @@ from meshnet import FileState, Names
 from meshnet.aio import service_records
 from meshnet.errors import ApiError, DeliveryError
 from meshnet.features import dns
+from meshnet.features.dns import registrar
 from meshnet.features.dns.static import StaticStore
 from meshnet.features.endpoints import EndpointTable, Entry
 from meshnet.http.messages import Request, Stream
@@ -236,6 +239,47 @@ def test_addition_finds_the_records_of_its_name_without_a_scan(run, monkeypatch)
             await a.add(TWO)
         assert (await a.remove(ONE))["addresses"] == [ONE]
         assert (await a.remove())["addresses"] == [TWO]
+
+    run(test)
+
+
+def test_longest_name_is_added_migrated_and_removed(run):
+    name = ".".join(["N" * 56] * 4)
+
+    async def test(a, b, _):
+        await a.start()
+        entry = Entry(name.lower(), "added", b"", (ip_address(ONE),), (name,))
+        await a.entries.update(EndpointTable.put, entry)
+        await a.stop()
+        await a.start()
+        await b.start(a)
+        await b.call("POST", "/add", name=name, targets=[THREE])
+        await b.wait_for(ONE, THREE)
+        assert len((await b.call("POST", "/remove", name=name.lower()))["addresses"]) == 2
+        await until(lambda: not a.list_entry())
+
+    run(test)
+
+
+@pytest.mark.parametrize("is_added_again", [False, True])
+def test_removal_during_a_rollback_spares_a_later_record(run, monkeypatch, is_added_again):
+    async def test(a, b, _):
+        await b.start(await a.start())
+        await b.add(ONE)
+        await a.wait_for(ONE)
+        await b._features.aclose()
+        await b.entries.update(EndpointTable.remove, "nas")
+        await b.stop()
+        if is_added_again:
+            with monkeypatch.context() as patch:
+                patch.setattr(registrar, "time", SimpleNamespace(time=lambda: time.time() + 60))
+                await a.add(ONE)
+        await b.start(a)
+        marks = b.node.shared(registrar.provide_registrar)
+        channels = (await marks.start()).channels
+        await until(lambda: not channels.get_copied(b.mesh.name, "nas"))
+        await b.mesh.wait_replicated()
+        await a.wait_for(*[ONE] * is_added_again)
 
     run(test)
 

@@ -11,16 +11,23 @@ import asyncio
 import contextlib
 import time
 from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Mapping, Sequence
-from itertools import batched
+from itertools import batched, filterfalse
 from typing import NoReturn
 
+from meshnet._util.hostnames import is_valid_name
 from meshnet.aio.tasks import Tasks, iter_cooperatively
 from meshnet.errors import DeliveryError, MembershipError, MeshError
 from meshnet.feature import Node
 from meshnet.features.dns import ADDED_NAMES
 from meshnet.features.dns.records import ADDED
 from meshnet.features.dns.sources import NameChannels, check_addresses, is_bound_to_host, put_entry
-from meshnet.features.dns.static import StaticRecord, drop_zone, format_key, get_name
+from meshnet.features.dns.static import (
+    StaticRecord,
+    abbreviate_name,
+    drop_zone,
+    format_key,
+    get_name,
+)
 from meshnet.features.endpoints import Entry
 from meshnet.ids import Address
 from meshnet.troubles import Trouble
@@ -113,8 +120,11 @@ class Registrar:
                 await self._wait_for_work()
 
     def _note_changes(self, keys: Collection[str]) -> None:
-        table = self.channels.added.value
-        self._outdated.update(n for n in map(get_name, keys) if table.find_keys(self._host, n))
+        table, names = self.channels.added.value, set(map(get_name, keys))
+        self._outdated.update(name for name in names if table.find_keys(self._host, name))
+        if hashes := set(filterfalse(is_valid_name, names)):
+            local = self.channels.list_local_names()
+            self._outdated.update(name for name in local if abbreviate_name(name) in hashes)
         self._wakeup.set()
 
     async def _wait_until_current(self) -> None:
@@ -150,9 +160,12 @@ class Registrar:
         """Remove the records whose copies `meshnet dns rm` has deleted during a rollback."""
         keys = []
         async for name in iter_cooperatively(names):
-            remaining = self.channels.get_entry(name).addresses
-            deleted = self.channels.get_copied(self._host, name).difference(remaining)
-            keys += [format_key(name, each) for each in deleted if self._is_static(name, each)]
+            if (marks := self.channels.copied.value.get(self._host, name)) is None:
+                continue
+            deleted = set(marks.addresses).difference(self.channels.get_entry(name).addresses)
+            # A later record is one that another host has added again.
+            copied = (each for each in self._store.find(name) if each.since <= marks.since)
+            keys += [each.key for each in copied if each.address in deleted]
         if keys:
             with contextlib.suppress(MembershipError):
                 await self._store.remove(keys)
@@ -197,7 +210,8 @@ class Registrar:
 
         kept = tuple(each for each in addresses if each in static or each not in copies)
         marked = tuple(each for each in kept if each in copies)
-        return entry.replaced(addresses=kept), Entry(name, ADDED, addresses=marked)
+        since = max((r.since for r in self._store.find(name) if r.address in marked), default=0)
+        return entry.replaced(addresses=kept), Entry(name, ADDED, addresses=marked, since=since)
 
     def _is_static(self, name: str, address: Address) -> bool:
         return self._store.get(format_key(name, address)) is not None

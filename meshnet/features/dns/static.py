@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+from _blake2 import blake2b
 from collections.abc import Collection
 from ipaddress import ip_address
 from itertools import groupby
@@ -20,6 +21,8 @@ from meshnet.values import Value
 
 # As many as a backup's request of 1 MiB can hold. They fill a quarter of one writer's fragment.
 MAX_STATIC_RECORDS = 25_000
+# A key has at most 239 bytes, of which its prefix and an IPv6 address can take 48.
+_MAX_PLAIN_NAME_CHARACTERS = 191
 
 
 class StaticRecord(Value):
@@ -37,11 +40,18 @@ class StaticRecord(Value):
 
 def format_key(name: str, address: Address) -> str:
     """Return the `StaticRecord.key` of a name's address."""
-    return f"{name.lower()}/{address}"
+    return f"{abbreviate_name(name)}/{address}"
+
+
+def abbreviate_name(name: str) -> str:
+    """Return a DNS name as keys have it. A long name becomes its hash, which is no valid name."""
+    if len(name) <= _MAX_PLAIN_NAME_CHARACTERS:
+        return name.lower()
+    return blake2b(name.lower().encode(), digest_size=32).hexdigest()
 
 
 def get_name(key: str) -> str:
-    """Return the DNS name, in lower case, to which a `StaticRecord.key` belongs."""
+    """Return the abbreviated DNS name to which a `StaticRecord.key` belongs."""
     return key.partition("/")[0]
 
 
@@ -74,7 +84,8 @@ class StaticStore(DeclaredStore[StaticRecord]):
 
     def find(self, name: str) -> list[StaticRecord]:
         """Return the readable records of one name."""
-        return list(filter(None, map(self.get, self._keys_by_name.get(name.lower(), ()))))
+        keys = self._keys_by_name.get(abbreviate_name(name), ())
+        return list(filter(None, map(self.get, keys)))
 
     def _index_by_name(self, changed: Collection[str]) -> None:
         for name, keys in groupby(sorted(changed, key=get_name), get_name):
