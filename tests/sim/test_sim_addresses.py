@@ -101,10 +101,10 @@ def build_initialising_allocator(identity: Identity) -> Allocator:
 def build_sole_owner() -> tuple[Allocator, OwnerMap]:
     """Return Alice's allocator, which owns the whole range, and the records that it wrote."""
     alice = build_initialising_allocator(ALICE)
-    delta = alice.pending_delta
+    delta = alice.ownership.pending_delta
     assert delta is not None
-    alice.learn(delta)
-    alice.acknowledge_write(delta)
+    alice.ownership.learn(delta)
+    alice.ownership.acknowledge_write(delta)
     return alice, delta
 
 
@@ -169,10 +169,10 @@ def test_removal_outlives_the_fragment_of_its_remover() -> None:
     records = OwnerRecord(0, 7, 1, dead, 2), OwnerRecord(8, 15, 2, removed, 1)
     written = OwnerMap({RANGE: RangeMap(records)})
     alice = Allocator(ALICE.name, RANGE, Allocations(), written)
-    alice.remove(removed)
-    bob = Allocator(BOB.name, RANGE, Allocations(), written.merge(alice.pending_delta))
-    bob.remove(ALICE.name)
-    bob.learn(written)
+    alice.ownership.remove(removed)
+    bob = Allocator(BOB.name, RANGE, Allocations(), written.merge(alice.ownership.pending_delta))
+    bob.ownership.remove(ALICE.name)
+    bob.ownership.learn(written)
     assert bob.ownership.count_by_owner() == {dead: 8}
 
 
@@ -224,13 +224,13 @@ def test_invalid_id_does_not_consume_an_address() -> None:
 
 def test_nothing_is_allocated_or_transferred_before_init_is_durable() -> None:
     alice = build_initialising_allocator(ALICE)
-    delta = alice.pending_delta
+    delta = alice.ownership.pending_delta
     assert delta is not None
-    alice.learn(delta)  # The channel reflects a write before it is durable.
+    alice.ownership.learn(delta)  # The channel reflects a write before it is durable.
     assert alice.allocate("web", RANGE, 0.1) is None
     request = SpaceRequest(RANGE, False)
     assert alice.handle_request(BOB.name, request, 0.1).outcome == Outcome.NO
-    alice.acknowledge_write(delta)
+    alice.ownership.acknowledge_write(delta)
     assert alice.allocate("web", RANGE, 0.1) is not None
     assert alice.handle_request(BOB.name, request, 0.1).outcome == Outcome.YES
 
@@ -238,9 +238,9 @@ def test_nothing_is_allocated_or_transferred_before_init_is_durable() -> None:
 def test_unpersisted_init_is_discarded_once_another_peer_initialises() -> None:
     alice = build_initialising_allocator(ALICE)
     bob = build_initialising_allocator(BOB)
-    assert bob.pending_delta is not None
-    alice.learn(bob.pending_delta)
-    assert alice.pending_delta is None
+    assert bob.ownership.pending_delta is not None
+    alice.ownership.learn(bob.ownership.pending_delta)
+    assert alice.ownership.pending_delta is None
     assert alice.ownership.count_by_owner() == {BOB.name: 16}
 
 
@@ -248,9 +248,9 @@ def test_stalled_init_is_reconsidered() -> None:
     alice = build_initialising_allocator(ALICE)
     alice.set_peers([BOB.name], expects_peers=True)
     alice.handle_timer(0.4)
-    assert alice.pending_delta is not None
+    assert alice.ownership.pending_delta is not None
     alice.handle_timer(0.6)
-    assert alice.pending_delta is None
+    assert alice.ownership.pending_delta is None
     assert [request for _, request in alice.requests] == [OwnersRequest()]
     assert alice.allocate("web", RANGE, 0.7) is None
 
@@ -259,11 +259,13 @@ def test_removal_of_the_only_owner_starts_a_new_election() -> None:
     alice = Allocator(ALICE.name, RANGE, Allocations(), OwnerMap())
     alice.set_peers([BOB.name], expects_peers=True)
     alice.handle_timer(0.0)
-    alice.learn(build_initialising_allocator(BOB).pending_delta)
+    alice.ownership.learn(build_initialising_allocator(BOB).ownership.pending_delta)
     alice.handle_timer(1.0)
-    alice.learn(OwnerMap())  # An eviction deletes the owner's fragment on all hosts at once.
+    alice.ownership.learn(
+        OwnerMap()
+    )  # An eviction deletes the owner's fragment on all hosts at once.
     alice.handle_timer(100.0)
-    assert alice.pending_delta is None
+    assert alice.ownership.pending_delta is None
 
 
 def test_separate_meshes_transfer_different_ranges_to_second_host() -> None:

@@ -38,7 +38,7 @@ class Fleet:
     def replace(self, dead):
         del self.hosts[dead]
         [new] = self.join()
-        self.hosts[new].remove(dead)
+        self.hosts[new].ownership.remove(dead)
         self.settle()
 
     def churn(self, count, *, permanent, lease):
@@ -49,17 +49,17 @@ class Fleet:
             del self.hosts[dead[-1]]
             [new] = self.join()
             if len(dead) > lease:
-                self.hosts[new].remove(dead.pop(0))
+                self.hosts[new].ownership.remove(dead.pop(0))
                 self.settle()
             yield
 
     def sync(self, name):
         host = self.hosts[name]
         host.set_peers([each for each in self.hosts if each != name], expects_peers=False)
-        host.learn(self.owner_map)
-        while (delta := host.pending_delta) is not None:
+        host.ownership.learn(self.owner_map)
+        while (delta := host.ownership.pending_delta) is not None:
             self.owner_map.apply(delta)
-            host.acknowledge_write(delta)
+            host.ownership.acknowledge_write(delta)
         return host
 
     def settle(self):
@@ -124,7 +124,7 @@ def test_restored_host_does_not_override_a_transfer_that_it_has_forgotten():
     restored.set_peers([other], expects_peers=True)
     for now in 0.0, 30.0:
         restored.handle_timer(now)
-    restored.learn(backup.merge(transfer))
+    restored.ownership.learn(backup.merge(transfer))
     assert restored.ownership.count_by_owner()[recipient] == 200
 
 
@@ -135,11 +135,11 @@ def test_donor_overwrites_its_outdated_records_with_the_one_that_supersedes_them
     donor = Allocator(name, range_, Allocations(), initial)
     for offset, recipient in enumerate(recipients):
         donor.ownership.transfer_address(recipient, range_[offset])
-    current = donor.pending_delta.merge(
+    current = donor.ownership.pending_delta.merge(
         OwnerMap({range_: RangeMap([OwnerRecord(0, 7, 4, successor, 1)])})
     )
-    donor.learn(current)
-    assert donor.pending_delta == current
+    donor.ownership.learn(current)
+    assert donor.ownership.pending_delta == current
 
 
 def test_program_gets_no_share():
