@@ -161,3 +161,13 @@ def test_trouble_without_visible_subject_has_its_own_details(show: Show, small: 
     troubles(page).first.click()
     expect_details(page, "Trouble", "odd")
     expect(page.locator("#panel")).to_contain_text("Wait.")
+
+
+def test_relayed_link_that_has_lost_a_probe_is_only_a_note(
+    show: Show, start_view: StartView
+) -> None:
+    mesh = sample_meshes.small()
+    mesh.change_link("ash", "birch", ago_s=5, path="relay", via=get_peer_name("cedar"), loss=0.25)
+    page = show(start_view(mesh), "view=list&rows=links")
+    expect(page.locator("#list .icon.note")).to_have_count(1)
+    expect(page.locator(".icon.warn")).to_have_count(0)

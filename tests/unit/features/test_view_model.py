@@ -275,6 +275,12 @@ class TestTroubles:
         assert trouble["about"][3:] == [get_peer_name("ash")]
         assert page.items["links"][trouble["about"][0]]["via"] == [get_peer_name("ash")]
 
+    @pytest.mark.parametrize(("path", "kinds"), [("direct", ["packets-lost"]), ("relay", [])])
+    def test_only_a_direct_path_is_reported_as_lossy(self, cluster: FakeCluster, path, kinds):
+        cluster.link("ash", "birch", path=path, loss=0.25)
+        troubles = cluster.build_page_state().items["troubles"].values()
+        assert [each["kind"] for each in troubles] == kinds
+
     def test_link_shows_the_worse_of_its_two_reports(self, cluster: FakeCluster):
         cluster.link("ash", "birch", loss=0.0)
         cluster.link("birch", "ash", loss=0.2)

@@ -13,6 +13,11 @@ const CONDITIONS = new Map([
   ["restarted", "restarted"],
 ]);
 
+const isIndirect = ({ path }) => path === "relay" || path === "tcp";
+
+/** Return true for a direct path with loss. The loss of any other path is that of its hops. */
+export const isLossy = (link) => link.loss > LOSS_THRESHOLD && !isIndirect(link);
+
 export const isReady = (backend) => backend.state === "ready";
 
 /** Return true for an endpoint that has stopped, or whose host is unreachable. */
@@ -60,6 +65,6 @@ export function assessEndpoint({ state, health, hostItem }, finding) {
 
 function getLinkLevel(link, troubleLevel) {
   if (link.state !== "established") return troubleLevel ? "bad" : "";
-  if (link.loss > LOSS_THRESHOLD) return troubleLevel === "note" ? "note" : "warn";
-  return link.path === "relay" || link.path === "tcp" ? "note" : "";
+  if (isLossy(link)) return troubleLevel === "note" ? "note" : "warn";
+  return isIndirect(link) ? "note" : "";
 }

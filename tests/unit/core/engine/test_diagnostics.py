@@ -122,6 +122,21 @@ def test_unresponsive_configured_address_reports_no_answer(cluster: Cluster) -> 
     assert not watcher.after(60)
 
 
+@pytest.mark.parametrize("was_linked", [True, False])
+def test_configured_address_of_a_relayed_peer_is_no_fault(cluster: Cluster, was_linked) -> None:
+    relay, first = meshed(cluster)
+    other = cluster.add("other")
+    other.connect(relay)
+    other.connect(first)
+    if was_linked:
+        cluster.run_for(3)
+    cluster.cut(first, other)
+    watcher = Watcher(other)
+    assert {each.id for each in watcher.after(60)} <= {"relayed"}
+    first.crash()
+    assert watcher.only().id == "peer-lost"
+
+
 def test_own_address_is_not_a_trouble(cluster: Cluster) -> None:
     first = cluster.add("first")
     first.connect(first)
