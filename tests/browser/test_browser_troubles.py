@@ -70,7 +70,9 @@ def test_playback_shows_unreachable_host_as_up(show: Show, start_view: StartView
     expect(page.locator("#troubles")).not_to_contain_text("db-2")
     expect(page.locator("#legend")).to_be_empty()
     rewind(page, 900)
-    expect(page.locator("#legend")).to_contain_text("node started at")
+    expect(page.locator("#gap")).to_be_visible()
+    for hidden in "#troubles", "#graph", "#panel", "#totals":
+        expect(page.locator(hidden)).to_be_hidden()
     page.get_by_role("button", name="Back to live").click()
     expect(state).to_contain_text("down")
     expect(troubles(page).first).to_contain_text("db-2 is unreachable")

@@ -8,9 +8,11 @@ import pytest
 from meshnet._util.trouble_kinds import get_kind
 from meshnet.features.view.codec import ChangeLogOverflow, RecordEncoder, encode_line
 from meshnet.features.view.facts import (
+    NETWORK,
     AddressFact,
     Backend,
     EndpointFact,
+    NetworkFact,
     ServiceFact,
     TranslationFact,
 )
@@ -202,6 +204,25 @@ class TestHistory:
         assert (now.flows(), "db" in now.named("things")) == ({}, True)
         assert then.named("hosts")["birch"]["state"] == "up"
         assert (then.flows(), then.trouble_messages()) == ({SHOWN: [4e6, 0]}, [])
+
+    def test_time_before_the_local_node_started_has_no_data(self, cluster: FakeCluster):
+        cluster.trouble("birch", "peer-lost", "ash was lost", get_peer_name("ash"))
+        cluster.advance(10)
+        cluster.put(INVENTORY, NETWORK, NetworkFact("shop", get_peer_name("ash"), cluster.now))
+        assert "ash" in cluster.build_page_state(0).named("hosts")
+        cluster.advance(10)
+        for ago_s in 45, 75, 800:
+            assert not any(cluster.build_page_state(ago_s).items.values())
+        assert "ash" in cluster.build_page_state(30).named("hosts")
+
+    def test_host_that_has_returned_is_not_reported_as_lost(self, cluster: FakeCluster):
+        cluster.lose("birch")
+        cluster.trouble("cedar", "peer-lost", "birch was lost", get_peer_name("birch"))
+        cluster.advance(4)
+        cluster.start("birch")
+        cluster.set_up("birch", is_up=True)
+        assert not cluster.build_page_state().items["troubles"]
+        assert cluster.build_page_state(10).items["troubles"]
 
     def test_timeline_marks_hosts_troubles_and_rollouts(self, cluster: FakeCluster):
         cluster.lose("cedar")

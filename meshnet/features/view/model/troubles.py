@@ -129,7 +129,11 @@ def _iter_reports(state: MeshState) -> Iterator[TroubleReport]:
     for peer, facts in state.facts.items():
         clock_offset_s = state.cluster.replicas[peer].clock_offset_s
         for trouble in filter_facts(TroubleFact, facts.values()):
-            yield TroubleReport(trouble.since + clock_offset_s, peer, trouble)
+            since = trouble.since + clock_offset_s
+            # The view may see a host return before the reporter has cleared its trouble.
+            is_about_up_host = trouble.id == "peer-lost" and state.is_up(trouble.about)
+            if not (is_about_up_host and state.hosts[trouble.about]["since"] > since):
+                yield TroubleReport(since, peer, trouble)
 
 
 def _iter_lossy_links(state: MeshState, links: Items) -> Iterator[TroubleReport]:

@@ -10,7 +10,7 @@ import { drawLegend } from "./legend.js";
 import { ListView } from "./list.js";
 import { announce, element } from "./markup.js";
 import { Mesh, isInDeclaredService } from "./mesh.js";
-import { drawOnboarding, drawOutage } from "./notices.js";
+import { drawHistoryGap, drawOnboarding, drawOutage } from "./notices.js";
 import { CHOICES, GRAPH_VIEW, readOptions, writeOptions } from "./options.js";
 import { DetailsPanel } from "./panel.js";
 import { Playback, STEP_S } from "./playback.js";
@@ -114,8 +114,9 @@ function draw() {
   drawConnection();
   drawHeader(state);
   banner.draw(state);
+  drawHistoryGap(live, playback);
   drawOnboarding(mesh);
-  panel.draw(state);
+  panel.draw(playback.hasNoData ? { ...state, options: { ...options, on: "" } } : state);
   drawLegend(state, view === GRAPH_VIEW ? drawnLines : null);
   if (view === "list") {
     list.draw(state);

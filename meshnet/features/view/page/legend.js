@@ -2,7 +2,7 @@
 // traffic, a host is not sampling, or the search hides it.
 
 import { getHeatOpacity } from "./drawblocks.js";
-import { formatNumber, formatRate, formatTime, joinList, pluralise } from "./format.js";
+import { formatNumber, formatRate, joinList, pluralise } from "./format.js";
 import { METRICS } from "./heat.js";
 import { element, html, render } from "./markup.js";
 import { GRAPH_VIEW } from "./options.js";
@@ -13,7 +13,7 @@ const MAX_REASONS = 3;
 
 /** Render the legend. `lines` describes the lines that the graph has drawn, and is null in the list view. */
 export function drawLegend({ mesh, live, view, options, found }, lines) {
-  const cause = describeHistoryGap(mesh) || (found ? describeEmptySearch(mesh, found, view) : describeNoTraffic(mesh));
+  const cause = found ? describeEmptySearch(mesh, found, view) : describeNoTraffic(mesh);
   const reasons = [...describeUnsampledHosts(mesh), cause];
   const notes = [
     describeOmitted(mesh, found, { view, rows: options.rows, isLive: mesh === live }),
@@ -54,13 +54,6 @@ function describeUnsampledHosts(mesh) {
   const others = all.slice(MAX_REASONS).flatMap(([, names]) => names).length;
   if (others > 0) lines.push(`Also not sampled on ${pluralise(others, "other host")}: see their details.`);
   return lines;
-}
-
-/** Return a notice for times before the serving node started: traffic may be known then, but no inventory. */
-function describeHistoryGap({ at, since }) {
-  // `since` is in whole seconds.
-  if (!(at < since - 1)) return "";
-  return `This node started at ${formatTime(since)}, so hosts and containers are shown as of that time.`;
 }
 
 function describeNoTraffic(mesh) {

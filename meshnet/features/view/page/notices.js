@@ -1,7 +1,8 @@
-// Notices for a lost stream, and for a mesh that has only one host.
+// Notices for a lost stream, for a time without data, and for a mesh that has only one host.
 
 import { formatTime, joinList } from "./format.js";
 import { button, element, html, render } from "./markup.js";
+import { RETENTION_S } from "./playback.js";
 import { icon } from "./severity.js";
 
 const MAX_OTHER_PAGES = 3;
@@ -37,6 +38,18 @@ function renderOtherViews(live) {
   if (links.length === 0) return html`Run <code>meshnet view</code> on any other host for the same view.`;
   return html`The same view is available on ${joinList(links)};
     <code>meshnet view --lasting</code> there prints its token.`;
+}
+
+/** Replace the mesh with a notice while the replayed time has no data. */
+export function drawHistoryGap(live, { hasNoData, time }) {
+  document.body.classList.toggle("no-data", hasNoData);
+  element("gap").hidden = !hasNoData;
+  if (!hasNoData) return;
+  const isRecent = live.since > live.at - RETENTION_S && time > live.at - RETENTION_S;
+  const reason = isRecent
+    ? `Its node started at ${formatTime(live.since)}. Another host's view may have that time.`
+    : "It keeps the last 15 minutes.";
+  render(element("gap"), html`<b>${live.name(live.self)} has no data for ${formatTime(time)}.</b> ${reason}`);
 }
 
 /** Render the instructions for adding a second host, if the mesh has only one. */

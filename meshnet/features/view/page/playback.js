@@ -8,27 +8,29 @@ export const STEP_S = 5;
 
 // Throttles requests while the slider moves, because each response is a full snapshot.
 const THROTTLE_MS = 200;
+// For a time that has expired, the server returns its oldest snapshot.
+const MAX_OFFSET_S = 2 * STEP_S;
 
 export class Playback {
   /** The requested time, or null when live. */
   time = null;
   /** The last snapshot received, which is displayed until the next arrives. */
   mesh = null;
-  hasFailed = false;
+  /** True if the mesh at the requested time is unknown. */
+  hasNoData = false;
   #windowS = null;
   #requests;
 
   constructor(onChange) {
-    this.#requests = new RequestCoalescer("v1/live/at", THROTTLE_MS, (snapshot) => {
-      this.hasFailed = !snapshot;
-      if (snapshot) this.mesh = new Mesh(snapshot);
+    this.#requests = new RequestCoalescer("v1/live/at", THROTTLE_MS, (snapshot, { t }) => {
+      this.hasNoData = !snapshot || snapshot.hosts.length === 0 || Math.abs(snapshot.at - t) > MAX_OFFSET_S;
+      if (!this.hasNoData) this.mesh = new Mesh(snapshot);
       onChange();
     });
   }
 
   goTo(time) {
     this.time = time;
-    this.hasFailed = false;
     this.#requests.request({ t: Math.round(time), window: this.#windowS });
   }
 
@@ -42,6 +44,6 @@ export class Playback {
     this.#requests.cancel();
     this.time = null;
     this.mesh = null;
-    this.hasFailed = false;
+    this.hasNoData = false;
   }
 }

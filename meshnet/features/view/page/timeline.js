@@ -31,7 +31,7 @@ export function drawTimeline(live, playback, isStopped) {
   const isPast = playback.time !== null;
   const agoS = isPast ? live.at - playback.time : 0;
   const label = isPast ? `${formatTime(playback.time)}, ${formatAge(agoS)}` : formatTime(live.at);
-  setText(element("timestamp"), playback.hasFailed ? `No data for ${formatTime(playback.time)}` : label);
+  setText(element("timestamp"), label);
   element("scrub").value = -agoS;
   element("scrub").ariaValueText = isPast ? formatTime(playback.time) : "now";
 
