@@ -173,3 +173,26 @@ def test_relayed_link_that_has_lost_a_probe_is_only_a_note(
     page = show(start_view(mesh), "view=list&rows=links")
     expect(page.locator("#list .icon.note")).to_have_count(1)
     expect(page.locator(".icon.warn")).to_have_count(0)
+
+
+def test_note_that_continues_on_other_hosts_is_not_resolved(
+    show: Show, start_view: StartView
+) -> None:
+    mesh = sample_meshes.small()
+    for host, ago_s in ("birch", 60), ("ash", 50), ("cedar", 40):
+        mesh.add_trouble(host, "kernel-feature-missing", "the kernel lacks ESP", ago_s=ago_s)
+    page = show(start_view(mesh), fake_clock=True)
+    expect(troubles(page)).to_contain_text(["birch"])
+    mesh.end_trouble("birch", "kernel-feature-missing")
+    expect(troubles(page)).not_to_contain_text(["birch"])
+    assert page.locator("#troubles li").count() == 1
+
+
+def test_trouble_of_a_lost_host_is_not_resolved(show: Show, start_view: StartView) -> None:
+    mesh = sample_meshes.small()
+    mesh.add_trouble("birch", "disk", "the disk is full", ago_s=60)
+    page = show(start_view(mesh), fake_clock=True)
+    expect(troubles(page)).to_contain_text(["disk"])
+    mesh.lose_host("birch")
+    expect(troubles(page)).not_to_contain_text(["disk"])
+    assert page.locator("#troubles li").count() == 1

@@ -141,9 +141,12 @@ class Failures:
         return find_translations(self._state, self._services.by_vip)
 
     def _drop_symptoms(self, reports: dict[Failure, _Report]) -> dict[Failure, _Report]:
-        """Drop each failure for which a more specific one between the same ends is as recent."""
-        explained: dict[tuple[str, str, int], float] = defaultdict(float)
-        for failure, report in reports.items():
+        """Drop each failure for which a more specific one between the same ends is as recent.
+
+        The specific failure lasts as long as the symptoms that it replaces.
+        """
+        causes: dict[tuple[str, str, int], list[Failure]] = defaultdict(list)
+        for failure in reports:
             ends = list(self._list_ends(failure)) if failure.outcome == DENIED else []
             # Without br_netfilter, the client's host samples the SYN before its translation.
             if translation := self._find_translation(failure):
@@ -151,13 +154,23 @@ class Failures:
             if failure.port:  # An unanswered ARP request has no port.
                 ends.append((failure.client, failure.server, 0))
             for each in ends:
-                explained[each] = max(explained[each], report.last)
-        return {
-            failure: report
-            for failure, report in reports.items()
-            if failure.outcome not in (REFUSED, UNANSWERED)
-            or explained[failure.client, failure.server, failure.port] < report.last - ACTIVE_S
-        }
+                causes[each].append(failure)
+        kept = dict(reports)
+        for failure, report in reports.items():
+            related = causes.get((failure.client, failure.server, failure.port))
+            if failure.outcome not in (REFUSED, UNANSWERED) or not related:
+                continue
+            cause = max(related, key=lambda each: reports[each].last)
+            if reports[cause].last >= report.last - ACTIVE_S:
+                kept.pop(failure, None)
+                if cause in kept and kept[cause].last < report.last:
+                    kept[cause] = kept[cause]._replace(last=report.last)
+                continue
+            # Once the neighbour entry has expired, unanswered SYNs continue as unanswered ARP.
+            for each in related:
+                if each.outcome == UNANSWERED:
+                    kept.pop(each, None)
+        return kept
 
     def _list_ends(self, failure: Failure) -> Iterator[tuple[str, str, int]]:
         """Yield a failure's client, server and port, also as they may have been before NAT."""

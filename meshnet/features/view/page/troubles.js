@@ -55,6 +55,14 @@ export const listHeadlines = (mesh) => [...mesh.troubles.values()].filter((troub
 
 const listSymptoms = (mesh, { id }) => [...mesh.troubles.values()].filter(({ cause }) => cause === id);
 
+/** Return true for one problem under two ids. An id changes with the hosts or failures that its trouble merges. */
+function isSameProblem(one, other) {
+  if ((one.kind ?? one.mark) !== (other.kind ?? other.mark)) return false;
+  // A failure's trouble is about the failure, its client and its server.
+  if (!one.kind && !one.condition) return one.about[1] && [1, 2].every((at) => one.about[at] === other.about[at]);
+  return one.about.includes(other.about[0]) || other.about.includes(one.about[0]);
+}
+
 export class TroubleBanner {
   isExpanded = false;
   /** The ids of the headlines that list all their symptoms. */
@@ -75,16 +83,22 @@ export class TroubleBanner {
     this.#windowS = live.window;
     this.#active = new Map();
     for (const trouble of listHeadlines(live)) {
+      // Unless a node reported the cause, a remaining symptom succeeds its headline.
       const ids = [trouble, ...(trouble.kind ? [] : listSymptoms(live, trouble))].map(({ id }) => id);
       this.#active.set(trouble.id, { ...trouble, ids, message: renderMessage(live, trouble) });
     }
-    for (const id of live.troubles.keys()) this.#resolved.delete(id);
+    const all = [...live.troubles.values()];
+    const persists = (trouble) => all.some((each) => trouble.ids.includes(each.id) || isSameProblem(trouble, each));
+    for (const trouble of this.#resolved.values()) {
+      if (persists(trouble)) this.#resolved.delete(trouble.id);
+    }
     if (!before) return;
     const added = [...this.#active.values()].filter((trouble) => !before.has(trouble.id));
     if (added.length > 0) announce(`New trouble: ${added.map((trouble) => trouble.mark).join(", ")}`);
     for (const trouble of before.values()) {
-      // Unless a node reported the cause, a remaining symptom succeeds its headline.
-      if (!trouble.ids.some((id) => live.troubles.has(id))) this.#retainResolved({ ...trouble, isResolved: true });
+      // The troubles of a lost host are unknown, not resolved.
+      const isUnknown = live.hosts.get(trouble.about[0])?.state === "gone";
+      if (!isUnknown && !persists(trouble)) this.#retainResolved({ ...trouble, isResolved: true });
     }
   }
 
