@@ -111,5 +111,6 @@ def strip_domain(text: str, domain: str) -> str:
     """
     name = remove_domain(text.removesuffix("."), domain)
     if not is_valid_name(f"{name}.{domain}"):
-        raise ValueError(f"invalid name {text[:80]!r}: use letters, digits, - and _, 63 per label")
+        limits = f"63 per label and {MAX_NAME_CHARACTERS} with the domain"
+        raise ValueError(f"invalid name {text[:80]!r}: use letters, digits, - and _, {limits}")
     return name
