@@ -13,8 +13,10 @@ def count_retained_objects(host: Host) -> int:
     parts = (engine.gossip.replica, engine.gossip._context.superseded, engine.gossip._neighbours)
     handshakes = engine.parts.sessions._handshakes
     tables = (engine.parts.sessions._states, handshakes._last_stamps, handshakes._pending)
+    # `links` refers to the whole engine, whose log of replaced versions fills up to a fixed limit.
+    messaging = [value for name, value in vars(engine.messaging).items() if name != "links"]
     return count_reachable_objects(
-        (*parts, *tables, engine.parts.records, engine.links._links, engine.messaging)
+        (*parts, *tables, engine.parts.records, engine.links._links, messaging)
     )
 
 
