@@ -3,11 +3,13 @@
 import re
 from collections.abc import Callable
 
+import pytest
 from playwright.sync_api import Page, Route, expect
 
 from meshnet.features.view.failure_log import Failure
 from support import sample_meshes
 from support.browser import (
+    PHONE_WIDTH,
     expect_details,
     get_undimmed,
     rewind,
@@ -196,3 +198,15 @@ def test_trouble_of_a_lost_host_is_not_resolved(show: Show, start_view: StartVie
     mesh.lose_host("birch")
     expect(troubles(page)).not_to_contain_text(["disk"])
     assert page.locator("#troubles li").count() == 1
+
+
+@pytest.mark.parametrize(("width", "gesture"), [(1280, "click"), (PHONE_WIDTH, "tap"), (1280, "")])
+def test_marker_replays_its_fault(show: Show, trouble: View, width: int, gesture: str) -> None:
+    page = show(trouble, width=width)
+    marker = page.locator("#markers [title*='db-2 down']")
+    if gesture:
+        getattr(marker, gesture)()
+    else:
+        marker.press("Enter")
+    wait_for_js(page, "Date.now() / 1000 - liveView.mesh().at > 150")
+    expect(troubles(page).first).to_contain_text("db-2")

@@ -82,7 +82,7 @@ def test_close_markers_merge_into_one_of_the_worst_level(show, dead_host):
     marker = page.locator("#markers [title*='host-3 down']")
     expect(marker).to_have_attribute("title", re.compile("kernel feature missing"))
     expect(marker.locator(".icon.bad")).to_be_visible()
-    boxes = [each.bounding_box() for each in page.locator("#markers i").all()]
+    boxes = [each.bounding_box() for each in page.locator("#markers button").all()]
     assert all(one["x"] + one["width"] <= other["x"] for one, other in pairwise(boxes))
 
 

@@ -15,6 +15,7 @@ from meshnet.features.view.facts import (
     NetworkFact,
     ServiceFact,
     TranslationFact,
+    TroubleFact,
 )
 from meshnet.features.view.flows.rows import FlowTable
 from meshnet.features.view.model.cluster_state import INVENTORY
@@ -223,6 +224,12 @@ class TestHistory:
         cluster.set_up("birch", is_up=True)
         assert not cluster.build_page_state().items["troubles"]
         assert cluster.build_page_state(10).items["troubles"]
+
+    def test_replay_of_a_marker_shows_a_trouble_with_a_grace_period(self, cluster: FakeCluster):
+        cluster.put("ash", "trouble/disk/", TroubleFact("disk", cluster.now - 30, "full"))
+        cluster.advance(4)
+        [mark] = [m for m in build_timeline(cluster.build_state())["marks"] if m["level"] != "note"]
+        assert cluster.build_page_state(cluster.time - mark["at"]).items["troubles"]
 
     def test_timeline_marks_hosts_troubles_and_rollouts(self, cluster: FakeCluster):
         cluster.lose("cedar")

@@ -52,13 +52,24 @@ def build_timeline(state: MeshState) -> Item:
     }
 
 
+def _iter_raised_troubles(replica: RecordReplica) -> Iterator[tuple[float, TroubleFact]]:
+    """Yield each trouble with the time from which a replay shows it, after its grace period."""
+    later = dict(replica.facts.now)
+    for at, key, previous in reversed(replica.facts.change_log.changes):
+        fact = later.pop(key, None)
+        if previous is not None:
+            later[key] = previous
+        elif isinstance(fact, TroubleFact):
+            yield at, fact
+    yield from ((each.since, each) for each in filter_facts(TroubleFact, later.values()))
+
+
 def _find_trouble_markers(state: MeshState) -> Iterator[tuple[float, str, str]]:
     reports: dict[str, list[TroubleReport]] = defaultdict(list)
     for peer, replica in state.cluster.replicas.items():
-        previous = (change.previous for change in replica.facts.change_log.changes)
-        for trouble in filter_facts(TroubleFact, [*replica.facts.now.values(), *previous]):
+        for at, trouble in _iter_raised_troubles(replica):
             if trouble.id != "peer-lost":  # The host going down already has a marker.
-                report = TroubleReport(trouble.since + replica.clock_offset_s, peer, trouble)
+                report = TroubleReport(at + replica.clock_offset_s, peer, trouble)
                 reports[compute_dedup_key(report)].append(report)
     for duplicates in reports.values():
         last = -RETENTION_S

@@ -247,6 +247,10 @@ const actions = {
     if (playback.time === null) draw();
     else drawConnection();
   },
+  replay(time) {
+    playback.goTo(Math.min(Number(time), live.at));
+    drawConnection();
+  },
   goLive() {
     // The button is about to be disabled.
     if (document.activeElement === element("live")) element("scrub").focus();

@@ -9,8 +9,6 @@ import { getWorseLevel, icon } from "./severity.js";
 const TICK_S = 300;
 // A tick label closer to either end would overflow.
 const MARGIN_S = 25;
-// In pixels: an icon and a gap.
-const MIN_MARKER_DISTANCE = 14;
 
 /** Convert a series to SVG points in a RETENTION_S × 100 box whose right edge is the time `end`. */
 function toSvgPoints(series, end) {
@@ -43,14 +41,20 @@ export function drawTimeline(live, playback, isStopped) {
   document.body.classList.toggle("playback", isPast);
 }
 
-/** Merge the chronological `marks` whose icons would overlap into {at, level, lines}, with their worst level. */
+/**
+ * Merge the chronological `marks` whose buttons would overlap into {at, level, lines, replayAt}, with their worst level.
+ * `replayAt` follows the last mark of that level.
+ */
 function mergeMarks(marks) {
-  const minDistanceS = (RETENTION_S * MIN_MARKER_DISTANCE) / element("markers").clientWidth;
+  const buttonWidth = parseFloat(getComputedStyle(element("markers")).getPropertyValue("--target"));
+  const minDistanceS = (RETENTION_S * (buttonWidth + 1)) / element("markers").clientWidth;
   const merged = [];
   for (const { at, level, text } of marks) {
     if (merged.length === 0 || at - merged.at(-1).at >= minDistanceS) merged.push({ at, level, lines: [] });
     const marker = merged.at(-1);
     marker.level = getWorseLevel(marker.level, level);
+    // The times are rounded, so the event may be up to half a second later.
+    if (level === marker.level) marker.replayAt = at + 1;
     marker.lines.push(`${formatMinute(at)} ${text}`);
   }
   return merged;
@@ -62,11 +66,12 @@ function drawHistory({ history, at: now }) {
   render(element("chart"), html`<svg viewBox="0 0 ${RETENTION_S} 100" preserveAspectRatio="none">${area}</svg>`);
 
   const events = mergeMarks(marks.filter(({ at }) => at > now - RETENTION_S)).map(
-    ({ at, level, lines }) => html`<i data-at="${at}" title="${lines.join("\n")}">${icon(level, 11)}</i>`,
+    ({ at, level, lines, replayAt }) => html`<button data-at="${at}" data-action="replay" data-value="${replayAt}"
+      title="${lines.join("\n")}" aria-label="Replay ${lines.join(", ")}">${icon(level, 11)}</button>`,
   );
   const ticks = [];
   for (let at = Math.floor((now - MARGIN_S) / TICK_S) * TICK_S; at > now - RETENTION_S + MARGIN_S; at -= TICK_S) {
-    ticks.push(html`<u data-at="${at}">${formatMinute(at)}</u>`);
+    ticks.push(html`<u data-at="${at}" aria-hidden="true">${formatMinute(at)}</u>`);
   }
   render(element("markers"), [events, ticks]);
   // The Content Security Policy forbids inline style attributes.
