@@ -210,3 +210,18 @@ def test_marker_replays_its_fault(show: Show, trouble: View, width: int, gesture
         marker.press("Enter")
     wait_for_js(page, "Date.now() / 1000 - liveView.mesh().at > 150")
     expect(troubles(page).first).to_contain_text("db-2")
+
+
+def test_url_keeps_the_replayed_time_and_the_order(show: Show, trouble: View) -> None:
+    page = show(trouble, "view=list")
+    page.get_by_role("button", name="Container", exact=True).click()
+    rewind(page, 300)
+    time = wait_for_js(page, "Date.now() / 1000 - liveView.mesh().at > 250 && liveView.mesh().at")
+    page.reload()
+    wait_for_js(page, "(time) => window.liveView?.mesh()?.at === time", time)
+    expect(page.locator("#list thead th").first).to_have_attribute("aria-sort", "ascending")
+    page.evaluate("(time) => { location.hash = `at=${time - 1000}`; }", time)
+    expect(page.locator("#gap")).to_be_visible()
+    page.locator("#live").click()
+    expect(troubles(page).first).to_contain_text("db-2")
+    assert "at=" not in page.url

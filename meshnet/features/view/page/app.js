@@ -68,7 +68,10 @@ const stream = new LiveStream({
     if (snapshot.build !== (build ??= snapshot.build)) setTimeout(() => location.reload(), RELOAD_DELAY_MS);
     const isFirst = !live;
     live = new Mesh(snapshot);
-    if (isFirst) completeOptions();
+    if (isFirst) {
+      completeOptions();
+      applyTime();
+    }
     update();
   },
   delta(delta) {
@@ -91,6 +94,12 @@ function completeOptions() {
 function applyWindow() {
   stream.subscribe(options.window);
   playback.setWindow(options.window);
+}
+
+/** Replay the time in the URL, or return to the present if it has none. */
+function applyTime() {
+  if (options.at) playback.goTo(Number(options.at));
+  else playback.leave();
 }
 
 function update() {
@@ -125,6 +134,7 @@ function draw() {
     graph.show({ model, network: mesh.network, isLive, foundIds: found?.ids, selected: options.on });
   }
   drawToolbar(state, view === GRAPH_VIEW ? model : null);
+  options.at = playback.time === null ? "" : String(Math.round(playback.time));
   writeOptions(options, defaultGrouping);
 }
 
@@ -258,7 +268,7 @@ const actions = {
   },
 
   sortBy(heading) {
-    list.sortBy(heading);
+    options.sort = list.sortBy(heading, options);
     draw();
   },
   moveInList: (step) => list.moveFocus(step),
@@ -287,6 +297,7 @@ addEventListener("hashchange", ({ newURL }) => {
   options = readOptions(newURL);
   if (live) completeOptions();
   applyWindow();
+  if (live) applyTime();
   setQuery(options.find);
 });
 element("find").value = options.find;

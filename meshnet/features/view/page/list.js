@@ -18,11 +18,18 @@ const REMOVED_ROW_MS = 60_000;
 /** Rank an item for the default order: faulty items, then the clients that they affect, and then all others. */
 const rankFault = (item) => (isFault(item) ? Number(Boolean(item.isAffected)) : 2);
 
+/** Return the {column, isAscending, isDefault} that the options give a list. */
+function getSorting({ columns, sortedBy }, { rows, sort }) {
+  const [, heading, direction] = sort.find((each) => each.startsWith(`${rows}.`))?.split(".") ?? [];
+  const chosen = columns.find((each) => each.heading === heading);
+  if (chosen) return { column: chosen, isAscending: direction === "asc", isDefault: false };
+  const column = columns.find((each) => each.heading === sortedBy);
+  return { column, isAscending: !column.isNumber, isDefault: true };
+}
+
 export class ListView {
   #table = element("list").querySelector("table");
   #body = this.#table.tBodies[0];
-  /** {column, isAscending, isDefault} per list. */
-  #sorting = new Map();
   /** The items in row order, and the time of removal by the id of each that has since been removed. */
   #items = [];
   #removedAt = new Map();
@@ -47,13 +54,12 @@ export class ListView {
     return this.#items.length > MAX_UNVIRTUALISED_ROWS;
   }
 
-  /** Sort by the column with this heading, or reverse the order if it is already the sort column. */
-  sortBy(heading) {
-    const { list } = this.#shown;
-    const before = this.#sorting.get(list);
+  /** Return the option `sort` for the column with this heading, which is reversed if it is already the sort column. */
+  sortBy(heading, { rows, sort }) {
+    const { list, sorting } = this.#shown;
     const column = list.columns.find((each) => each.heading === heading);
-    const isAscending = before?.column === column ? !before.isAscending : !column.isNumber;
-    this.#sorting.set(list, { column, isAscending, isDefault: !before });
+    const isAscending = sorting.column === column ? !sorting.isAscending : !column.isNumber;
+    return [...sort.filter((each) => !each.startsWith(`${rows}.`)), `${rows}.${heading}.${isAscending ? "asc" : "desc"}`];
   }
 
   draw({ mesh, options, filter, found }) {
@@ -61,17 +67,15 @@ export class ListView {
     const before = this.#shown;
     const columns = list.columns.filter((column) => column.isShown?.(mesh) ?? true);
     const layout = columns.map((column) => column.heading).join();
-    const search = JSON.stringify([found?.serverStatus, options.find, options.only, options.system]);
-    this.#shown = { mesh, list, columns, layout, search, selected: options.on };
-    if (!this.#sorting.has(list)) this.sortBy(list.sortedBy);
-    this.#shown.sorting = this.#sorting.get(list);
+    const search = JSON.stringify([found?.serverStatus, options.find, options.only, options.system, options.sort]);
+    this.#shown = { mesh, list, columns, layout, search, sorting: getSorting(list, options), selected: options.on };
     if (before?.layout !== layout) {
       this.#rowsById.clear();
       this.#body.replaceChildren();
     }
 
     const items = list.items(mesh, found).filter((item) => !filter.removes(item.id));
-    const hasViewChanged = ["mesh", "list", "search", "sorting"].some((key) => before?.[key] !== this.#shown[key]);
+    const hasViewChanged = ["mesh", "list", "search"].some((key) => before?.[key] !== this.#shown[key]);
     const isInUse = this.#body.matches(":hover, :focus-within");
     const isDue = performance.now() - this.#orderedAt >= REORDER_MS;
     if (hasViewChanged || (isDue && !isInUse)) this.#order(items);

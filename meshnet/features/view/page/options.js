@@ -24,9 +24,12 @@ const DEFAULTS = {
   collapsed: [],
   on: "",
   find: "",
+  sort: [],
+  at: "",
 };
 
 const VALIDATORS = new Map([
+  ["at", (value) => /^\d{1,10}$/.test(value)],
   ["by", isDimension],
   ["colour", (value) => METRICS.has(value)],
   ["system", (value) => value === "hide"],
@@ -38,7 +41,10 @@ function isValid(name, value) {
   return Object.hasOwn(CHOICES, name) ? Object.hasOwn(CHOICES[name], value) : Object.hasOwn(DEFAULTS, name);
 }
 
-/** Parse the options from the URL. `on` is the selected id, `find` the search query, and `only` the filter. */
+/**
+ * Parse the options from the URL. `on` is the selected id, `find` the search query, `only` the filter, and `at` the
+ * replayed time. `sort` has ROWS.HEADING.asc or ROWS.HEADING.desc for each list that the user has sorted.
+ */
 export function readOptions(url = location.href) {
   const options = { ...DEFAULTS };
   for (const [name, value] of new URLSearchParams(new URL(url).hash.slice(1))) {
