@@ -192,6 +192,19 @@ def test_phone_opens_on_list_with_full_screen_details(show: Show, trouble: View)
     assert find_serious_violations(page) == []
 
 
+def test_back_closes_the_details_on_a_phone(show: Show, small: View) -> None:
+    page = show(small, width=PHONE_WIDTH)
+    address = page.url
+    for close in page.go_back, page.get_by_label("Close details").tap, page.go_back:
+        rows(page).first.tap()
+        expect(page.locator("#panel")).to_be_visible()
+        close()
+        expect(page.locator("#panel")).to_be_hidden()
+        expect(page).to_have_url(address)
+    page.go_back()
+    assert page.url == "about:blank"
+
+
 def test_no_horizontal_overflow(show: Show, trouble: View) -> None:
     page = show(trouble, "view=list")
     expect(troubles(page)).to_have_count(4)

@@ -11,7 +11,7 @@ import { ListView } from "./list.js";
 import { announce, element } from "./markup.js";
 import { Mesh, isInDeclaredService } from "./mesh.js";
 import { drawHistoryGap, drawOnboarding, drawOutage } from "./notices.js";
-import { CHOICES, GRAPH_VIEW, readOptions, writeOptions } from "./options.js";
+import { CHOICES, GRAPH_VIEW, readOptions, watchOptions, writeOptions } from "./options.js";
 import { DetailsPanel } from "./panel.js";
 import { Playback, STEP_S } from "./playback.js";
 import { isInEveryGrouping, revealItem, toggle } from "./reveal.js";
@@ -135,7 +135,7 @@ function draw() {
   }
   drawToolbar(state, view === GRAPH_VIEW ? model : null);
   options.at = playback.time === null ? "" : String(Math.round(playback.time));
-  writeOptions(options, defaultGrouping);
+  writeOptions(options, defaultGrouping, state.isNarrow && Boolean(panel.shown));
 }
 
 function drawConnection() {
@@ -292,14 +292,13 @@ const actions = {
 
 watchControls(actions);
 narrowScreen.addEventListener("change", draw);
-addEventListener("hashchange", ({ newURL }) => {
-  // A redraw may have rewritten the location since the event was queued.
-  options = readOptions(newURL);
+watchOptions((changed) => {
+  options = changed;
   if (live) completeOptions();
   applyWindow();
   if (live) applyTime();
   setQuery(options.find);
-});
+}, draw);
 element("find").value = options.find;
 applyWindow();
 

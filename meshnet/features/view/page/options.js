@@ -54,10 +54,40 @@ export function readOptions(url = location.href) {
   return { ...options, find: options.find.trim() };
 }
 
-export function writeOptions(options, defaultGrouping) {
+function formatUrl(options, defaultGrouping) {
   const defaults = { ...DEFAULTS, by: defaultGrouping };
   const entries = Object.entries(options).flatMap(([name, value]) => [value].flat().map((each) => [name, each]));
   const changed = entries.filter(([name, value]) => value !== defaults[name]);
   const hash = changed.length > 0 ? `#${new URLSearchParams(changed)}` : "";
-  if (hash !== location.hash) history.replaceState(null, "", location.pathname + location.search + hash);
+  return location.origin + location.pathname + location.search + hash;
+}
+
+/** True while the page is leaving the history entry of details that the user has closed. */
+let isGoingBack = false;
+
+/** Write the options to the URL. Details that cover the page get a history entry, so that Back closes them. */
+export function writeOptions(options, defaultGrouping, isCovered) {
+  if (isGoingBack) return;
+  const url = formatUrl(options, defaultGrouping);
+  const hasEntry = history.state === "details";
+  if (isCovered && !hasEntry) {
+    history.replaceState(null, "", formatUrl({ ...options, on: "" }, defaultGrouping));
+    history.pushState("details", "", url);
+  } else if (!isCovered && hasEntry) {
+    isGoingBack = true;
+    history.back();
+  } else if (url !== location.href) {
+    history.replaceState(history.state, "", url);
+  }
+}
+
+/** Call `onChange(options)` when the user navigates, and `onReturn()` when the page has left an entry itself. */
+export function watchOptions(onChange, onReturn) {
+  addEventListener("hashchange", ({ newURL }) => {
+    const wasGoingBack = isGoingBack;
+    isGoingBack = false;
+    if (wasGoingBack) onReturn();
+    // A redraw may have rewritten the location since the event was queued.
+    else onChange(readOptions(newURL));
+  });
 }
