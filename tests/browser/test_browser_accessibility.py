@@ -20,6 +20,7 @@ from support.browser import (
 )
 from support.emulated_mesh import EmulatedMesh, get_peer_name
 from support.emulated_node import View
+from support.graph_geometry import read_blocks
 
 Show = Callable[..., Page]
 StartView = Callable[[EmulatedMesh], View]
@@ -203,6 +204,13 @@ def test_back_closes_the_details_on_a_phone(show: Show, small: View) -> None:
         expect(page).to_have_url(address)
     page.go_back()
     assert page.url == "about:blank"
+
+
+def test_phone_graph_opens_with_names_and_zoom_buttons(show: Show, trouble: View) -> None:
+    page = show(trouble, "view=picture", width=PHONE_WIDTH)
+    expect(page.get_by_label("Zoom in")).to_be_in_viewport(ratio=1)
+    get_positions(page)
+    assert any("cron" in text or "cache" in text for text in read_blocks(page))
 
 
 def test_no_horizontal_overflow(show: Show, trouble: View) -> None:

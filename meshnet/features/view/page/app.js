@@ -131,7 +131,8 @@ function draw() {
     list.draw(state);
   } else {
     model = groupMesh(mesh, options);
-    graph.show({ model, network: mesh.network, isLive, foundIds: found?.ids, selected: options.on });
+    const { isNarrow } = state;
+    graph.show({ model, network: mesh.network, isLive, isNarrow, foundIds: found?.ids, selected: options.on });
   }
   drawToolbar(state, view === GRAPH_VIEW ? model : null);
   options.at = playback.time === null ? "" : String(Math.round(playback.time));
@@ -287,7 +288,7 @@ const actions = {
 
   zoomIn: () => graph.zoom(ZOOM_STEP),
   zoomOut: () => graph.zoom(1 / ZOOM_STEP),
-  fit: () => graph.fit(),
+  fit: () => graph.showAll(),
 };
 
 watchControls(actions);

@@ -49,7 +49,8 @@ export class Camera {
     this.height = height;
   }
 
-  animateTo(boxes, { maxScale, margin }) {
+  /** Move to `boxes`. If they do not fit at `minScale`, show their left part. */
+  animateTo(boxes, { minScale = MIN_SCALE, maxScale, margin, alignsTop = false }) {
     const left = Math.min(...boxes.map((box) => box.left));
     const right = Math.max(...boxes.map((box) => box.left + box.width));
     const top = Math.min(...boxes.map((box) => box.top));
@@ -57,8 +58,10 @@ export class Camera {
     const legendHeight = 16;
     const scaleX = (this.width - 2 * margin) / (right - left);
     const scaleY = (this.height - 2 * margin - legendHeight) / (bottom - top);
-    const scale = Math.max(MIN_SCALE, Math.min(maxScale, scaleX, scaleY));
-    this.#target = { x: (left + right) / 2, y: (top + bottom + legendHeight / scale) / 2, scale };
+    const scale = Math.max(minScale, Math.min(maxScale, scaleX, scaleY));
+    const x = scale > scaleX ? left + (this.width / 2 - margin) / scale : (left + right) / 2;
+    const y = alignsTop ? top + (this.height / 2 - margin) / scale : (top + bottom + legendHeight / scale) / 2;
+    this.#target = { x, y, scale };
   }
 
   /** Move the given fraction of the remaining distance to the target. Return true while still moving. */

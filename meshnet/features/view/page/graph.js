@@ -21,6 +21,8 @@ const GESTURE_MS = 120;
 // Above this number of lines, animated dots would be clutter.
 const MAX_DOTTED_LINES = 12;
 const MIN_READABLE_HEADER_HEIGHT = 12;
+// From this scale on, cells show their names.
+const MIN_NAMED_SCALE = 1.05;
 
 const reducedMotion = matchMedia("(prefers-reduced-motion: reduce)");
 
@@ -45,6 +47,7 @@ export class GraphView {
   #movedAt = -Infinity;
   #drawnAt = 0;
   #isQueued = false;
+  #showsAll = false;
 
   /** `handlers` has select(id or null), hover(id or null, event), onToggle(id), getRelatedIds(id) and drawn(lines). */
   constructor(canvas, handlers) {
@@ -62,18 +65,26 @@ export class GraphView {
     });
   }
 
-  /** Display {model, network, isLive, foundIds, selected}, where `model` comes from groups.js. */
+  /** Display {model, network, isLive, isNarrow, foundIds, selected}, where `model` comes from groups.js. */
   show(props) {
     if (props.selected !== this.#props?.selected) this.#hovered = null;
     this.#props = props;
     this.#update();
   }
 
+  /** Show the whole graph, even if its names become too small. */
+  showAll() {
+    this.#showsAll = true;
+    this.fit();
+  }
+
   fit() {
     this.#camera.autoFit = true;
     if (this.#scene?.present.length > 0) {
       const boxes = [...this.#scene.present, ...getLabelRoom(this.#overview.lines)];
-      this.#camera.animateTo(boxes, { maxScale: 2.7, margin: 26 });
+      const { isNarrow } = this.#props;
+      const minScale = isNarrow && !this.#showsAll ? MIN_NAMED_SCALE : undefined;
+      this.#camera.animateTo(boxes, { minScale, maxScale: 2.7, margin: 26, alignsTop: isNarrow });
     }
     this.#queueFrame();
   }

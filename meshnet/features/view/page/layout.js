@@ -55,7 +55,9 @@ export function computeGrid(cells, maxRows, hasNote) {
 export function layoutSmallRing(taken, aspect, blockHeight) {
   const { minGap, minChannel } = SPACING.few;
   const count = taken + Number(taken > 2);
-  const perSide = count > 10 ? 3 : 1 + Number(count > 6);
+  let perSide = count > 10 ? 3 : 1 + Number(count > 6);
+  // A portrait screen has room for the names of only two columns.
+  if (aspect < 1) perSide = Math.ceil(count / 2);
   const perRow = Math.max(0, Math.ceil(count / 2) - perSide);
   const pitch = blockHeight + minGap;
   const rowY = Math.max(((perSide - 1) * pitch) / 2 + minGap, blockHeight / 2 + 1.5 * minGap);
