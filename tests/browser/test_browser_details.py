@@ -136,14 +136,14 @@ def test_container_and_host_show_usage_contents_and_labels(show: Show, shop: Vie
 
     find_row(page, "worker").click()
     expect_cells(page, "Listening ports", "tcp/9000", "127.0.0.1 loopback only")
-    expect(page.locator("#panel .reason")).to_contain_text(f"error{MARKUP}")
+    expect(page.locator("#panel .reason")).to_contain_text(f"Error{MARKUP}.")
     get_property(page, "Host").get_by_role("button").click()
     expect_details(page, "Host", "birch")
     expect_properties(page, {"Kernel": "6.1.0", "Routes": f"192.168.1.0/24 via office{MARKUP}"})
     expect(get_chart(page, "Load")).to_contain_text("1.80on 4 CPUs")
     expect(get_chart(page, "Memory")).to_contain_text("1.9 GiBof 8 GiB")
     expect(page.locator("#panel .usage polyline")).to_have_count(3)
-    expect(page.locator("#panel .reason")).to_contain_text(f"error{MARKUP}")
+    expect(page.locator("#panel .reason")).to_contain_text(f"Error{MARKUP}.")
     expect_no_markup(page)
 
 
@@ -275,3 +275,14 @@ def test_failure_shows_its_cause_and_remedy_and_lists_obey_the_filter(
     expect_details(page, "Unresolved name", "cahce.shop.mesh.internal")
     expect(get_table(page, "Failures")).to_contain_text("worker → cahce")
     assert not overflows_horizontally(page)
+
+
+def test_error_of_a_node_is_shown_as_a_sentence(show, small):
+    page = show(small)
+    render = """async (text) => {
+      const { renderError } = await import("./sections.js");
+      const { element, render } = await import("./markup.js");
+      render(element("gap"), renderError(text));
+      return element("gap").innerHTML;
+    }"""
+    assert page.evaluate(render, "run `ss <b>`") == "Run <code>ss &lt;b&gt;</code>."

@@ -6,6 +6,7 @@ from itertools import combinations
 import pytest
 
 from meshnet._util.trouble_kinds import get_kind
+from meshnet.containers.targets import Target
 from meshnet.features.view.codec import ChangeLogOverflow, RecordEncoder, encode_line
 from meshnet.features.view.facts import (
     NETWORK,
@@ -486,3 +487,9 @@ def test_deltas_add_up_to_the_snapshot(cluster: FakeCluster):
         change()
         page.apply(json.loads(json.dumps(encoder.update(cluster.build_state(), with_rates=True))))
         assert vars(page) == vars(PageState(json.loads(json.dumps(encoder.snapshot()))))
+
+
+def test_name_that_was_cut_ends_with_an_ellipsis(cluster: FakeCluster):
+    id_ = Target.named("n" * 80).id
+    cluster.add("ash", id_, "10.32.0.9", names=())
+    assert f"{id_}…" in cluster.build_page_state().named("things")

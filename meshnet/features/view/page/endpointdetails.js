@@ -7,6 +7,7 @@ import { groupId } from "./ids.js";
 import { html } from "./markup.js";
 import { isContainer } from "./mesh.js";
 import { describePort, getRateColumns, linkTo, renderFailures, renderLabels, renderReason } from "./sections.js";
+import { renderError } from "./sections.js";
 import { icon } from "./severity.js";
 import { formatKind, formatStatus, numberColumn, onePerLine, propertyList, renderPath } from "./widgets.js";
 import { table, textColumn, withNote } from "./widgets.js";
@@ -23,7 +24,7 @@ export function describeEndpoint(context, endpoint) {
   const error = contents?.error || (isContainer(endpoint) && hostItem?.usage_error);
   const body = [
     hostItem?.blind && renderReason("Its host does not sample traffic", hostItem.blind),
-    error && renderReason("Usage data is incomplete", error),
+    error && renderReason("Usage data is incomplete", renderError(error)),
     renderTrafficChart(context, endpoint),
     renderContainerUsage(context, endpoint),
     renderProperties(context, endpoint),

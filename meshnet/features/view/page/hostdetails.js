@@ -4,7 +4,7 @@ import { renderHostUsage, renderTrafficChart } from "./charts.js";
 import { formatMs, formatRate, formatRole, pluralise } from "./format.js";
 import { button, html } from "./markup.js";
 import { byRateDescending } from "./mesh.js";
-import { formatStateAge, linkTo, renderFailures, renderFlows, renderLabels, renderMembers } from "./sections.js";
+import { formatStateAge, linkTo, renderFailures, renderFlows, renderLabels, renderMembers, renderError } from "./sections.js";
 import { renderReason } from "./sections.js";
 import { bySeverity } from "./severity.js";
 import { formatCipher, numberColumn, onePerLine, propertyList, renderLoss, renderPath } from "./widgets.js";
@@ -16,7 +16,7 @@ export function describeHost(context, host) {
   const isLocal = (id) => mesh.endpoints.get(id)?.host === host.id;
   const body = [
     host.blind && renderReason("Traffic is not sampled", host.blind),
-    host.usage_error && renderReason("Usage data is incomplete", host.usage_error),
+    host.usage_error && renderReason("Usage data is incomplete", renderError(host.usage_error)),
     host.state === "up" && !(host.blind && host.rate === 0) && renderTrafficChart(context, host),
     renderHostUsage(context, host),
     propertyList([

@@ -29,6 +29,12 @@ export const linkTo = ({ mesh }, id, text = mesh.name(id)) => button("goTo", id,
 
 export const renderReason = (heading, reason) => html`<p class="reason"><b>${heading}</b> ${reason}</p>`;
 
+/** Render a node's error message, which is a lower-case clause with commands in backticks, as a sentence. */
+export function renderError(text) {
+  const sentence = text.replace(/^./, (first) => first.toUpperCase()).replace(/\.?$/, ".");
+  return sentence.split(/`([^`]+)`/).map((part, index) => (index % 2 === 1 ? html`<code>${part}</code>` : part));
+}
+
 export function formatStateAge({ mesh }, { state, since }) {
   return since > 0 ? `${formatState(state)} for ${formatDuration(mesh.at - since)}` : formatState(state);
 }
