@@ -24,7 +24,7 @@ CONTRIBUTOR_PAGES = [
 def test_site_has_every_page_without_dead_links_or_raw_markdown(tmp_path):
     site = tmp_path / "site"
     subprocess.run([sys.executable, ROOT / "tools/manual/build.py", site], check=True)
-    for page in PAGES:
+    for page in *PAGES, ROOT / "examples/README.md", ROOT / "CONTRIBUTING.md":
         path = site / page.relative_to(ROOT).with_suffix("")
         directory = path.parent if page.name == "README.md" else path
         html = (directory / "index.html").read_text(encoding="utf-8")
@@ -33,7 +33,7 @@ def test_site_has_every_page_without_dead_links_or_raw_markdown(tmp_path):
             target = directory / unescape(link)
             assert target.is_file() or (target / "index.html").exists(), (page, link)
         prose = re.sub(r"<code.*?</code>", "", article, flags=re.S)
-        assert not re.findall(r".*(?:```|\|---|\]\().*|^- .*", prose, re.M), page
+        assert not re.findall(r".*(?:```|\|---|\]\().*|^(?:-|\d\.) .*", prose, re.M), page
 
 
 @pytest.mark.parametrize("page", PAGES + CONTRIBUTOR_PAGES, ids=relative)

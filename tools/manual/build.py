@@ -1,7 +1,7 @@
 """Build the manual's site with Zensical (`make docs`): build.py DIRECTORY.
 
 The site has the README and every file that its links lead to, at their paths in the repository. A
-broken link or anchor fails the build.
+broken link or anchor fails the build. Pagefind provides the search.
 """
 
 import json
@@ -10,6 +10,8 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
+from html import escape, unescape
+from itertools import groupby
 from os.path import normpath
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -19,6 +21,12 @@ INDEX = ROOT / "docs/README.md"
 # `make docs` writes the API reference into the finished site.
 API_ENTRY = '{"All public names" = "api/index.html"}'
 LIST_ITEM = re.compile(r"(?:-|\d+\.) ")
+# The URL prefixes of each search index; the first match wins. search.js weights the indexes.
+SEARCH_INDEXES = {
+    "internals": ("docs/internals/", "CONTRIBUTING/", "tests/", "benchmarks/"),
+    "reference": ("docs/reference/", "CHANGELOG/"),
+    "guides": ("",),
+}
 LOCAL_LINK = re.compile(r"\]\(([^):#\s]+)(?:#[^)]*)?\)")
 
 
@@ -34,6 +42,8 @@ def convert_markdown(text: str) -> Iterator[str]:
         elif not is_code and (item := LIST_ITEM.match(line)):
             if padding is None and previous:
                 yield ""  # A list cannot interrupt a paragraph.
+            elif padding and previous.startswith(" "):
+                yield ""  # The item would otherwise continue the last item's second paragraph.
             padding = " " * (4 - item.end())
         elif line and not previous:
             padding = None
@@ -77,6 +87,40 @@ def format_navigation() -> str:
     return f"[{', '.join(tabs)}]"
 
 
+def write_search_documents(page: list[dict[str, str]], directory: Path) -> None:
+    """Write a file for each section of a page, because Pagefind ranks whole files.
+
+    Pagefind requires every word of a query, so one more file has the whole page. It answers a
+    question whose words are in no single section.
+    """
+    top, *sections = page
+    whole = f"<h1>{top['title']}</h1>{top['text']}"
+    bodies = {}
+    for section in sections:
+        anchor = section["location"].partition("#")[2]
+        bodies[f"#{anchor}"] = f"<h1>{section['title']}</h1>{section['text']}"
+        whole += f'<h2 id="{anchor}">{section["title"]}</h2>{section["text"]}'
+    bodies["index.html"] = whole
+
+    title = escape(unescape(top["title"]))
+    head = f'<html lang="en"><meta data-pagefind-meta="page[content]" content="{title}">'
+    directory.mkdir(parents=True, exist_ok=True)
+    for name, body in bodies.items():
+        (directory / name).write_text(f"{head}<body>{body}</body></html>", encoding="utf-8")
+
+
+def build_search_indexes(site: Path, work: Path) -> None:
+    """Index the sections that Zensical has extracted from the site's pages."""
+    sections = json.loads((site / "search.json").read_text(encoding="utf-8"))["items"]
+    for url, page in groupby(sections, lambda each: each["location"].partition("#")[0]):
+        name = next(name for name, prefixes in SEARCH_INDEXES.items() if url.startswith(prefixes))
+        write_search_documents(list(page), work / name / url)
+    for name in SEARCH_INDEXES:
+        options = "--site", work / name, "--output-path", site / "pagefind" / name
+        command = sys.executable, "-m", "pagefind", "--quiet", "--glob", "**/{#*,*.html}", *options
+        subprocess.run(command, check=True)
+
+
 def main() -> None:
     if len(sys.argv) != 2:
         sys.exit(__doc__)
@@ -84,10 +128,12 @@ def main() -> None:
     config = template.replace("[project]\n", f"[project]\nnav = {format_navigation()}\n")
     with TemporaryDirectory() as work:
         copy_sources(Path(work, "source"))
+        shutil.copytree(Path(__file__).with_name("overrides"), Path(work, "overrides"))
         Path(work, "zensical.toml").write_text(config, encoding="utf-8")
         command = sys.executable, "-m", "zensical", "build", "--strict"
         if subprocess.run(command, cwd=work, check=False).returncode:
             sys.exit("docs: cannot build the site: correct the pages that are named above")
+        build_search_indexes(Path(work, "site"), Path(work))
         shutil.rmtree(sys.argv[1], ignore_errors=True)
         shutil.move(Path(work, "site"), sys.argv[1])
 
