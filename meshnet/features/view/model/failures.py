@@ -153,8 +153,8 @@ class Failures:
                 ends.append((failure.client, translation.vip, translation.port))
             if failure.port:  # An unanswered ARP request has no port.
                 ends.append((failure.client, failure.server, 0))
-            for each in ends:
-                causes[each].append(failure)
+            for end in ends:
+                causes[end].append(failure)
         kept = dict(reports)
         for failure, report in reports.items():
             related = causes.get((failure.client, failure.server, failure.port))
