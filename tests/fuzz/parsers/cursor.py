@@ -16,6 +16,8 @@ _SIZED, _TEXT = 4, 5
 def check(data: bytes) -> None:
     plan = Plan(data)
     reads, data = plan.read_sized(), plan.read_rest()
+    for count in range(3):
+        assert _try_texts(data, count, is_batch=True) == _try_texts(data, count, is_batch=False)
     cursor = Cursor(data)
     at = 0
     try:
@@ -26,6 +28,16 @@ def check(data: bytes) -> None:
         assert at == len(data)
     except MalformedError:
         return
+
+
+def _try_texts(data: bytes, count: int, *, is_batch: bool) -> tuple[list[str], int] | None:
+    cursor = Cursor(data)
+    try:
+        if is_batch:
+            return cursor.read_texts(count), cursor.remaining
+        return [cursor.read_text(255) for _ in range(count)], cursor.remaining
+    except MalformedError:
+        return None
 
 
 def _read(cursor: Cursor, read: int, remaining: bytes) -> int:
