@@ -59,7 +59,8 @@ export class ListView {
     const { list, sorting } = this.#shown;
     const column = list.columns.find((each) => each.heading === heading);
     const isAscending = sorting.column === column ? !sorting.isAscending : !column.isNumber;
-    return [...sort.filter((each) => !each.startsWith(`${rows}.`)), `${rows}.${heading}.${isAscending ? "asc" : "desc"}`];
+    const others = sort.filter((each) => !each.startsWith(`${rows}.`));
+    return [...others, `${rows}.${heading}.${isAscending ? "asc" : "desc"}`];
   }
 
   draw({ mesh, options, filter, found }) {

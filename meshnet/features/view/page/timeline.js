@@ -42,7 +42,8 @@ export function drawTimeline(live, playback, isStopped) {
 }
 
 /**
- * Merge the chronological `marks` whose buttons would overlap into {at, level, lines, replayAt}, with their worst level.
+ * Merge the chronological `marks` whose buttons would overlap into {at, level, lines, replayAt}, with their worst
+ * level.
  * `replayAt` follows the last mark of that level.
  */
 function mergeMarks(marks) {
