@@ -124,7 +124,7 @@ def test_window_and_choices_follow_the_mesh(show: Show, small: View) -> None:
     rewind(page, 120)
     is_past = "(s) => liveView.mesh().at < Date.now() / 1000 - 100 && liveView.mesh().window === s"
     wait_for_js(page, is_past, 300)
-    set_options(page, window=15, colour="cpu")
+    set_options(page, window=15, colour="cpu", at=read_fragment(page)["at"][0])
     wait_for_js(page, is_past, 15)
     # A shared URL may name a choice for which this mesh has no data.
     expect(page.get_by_label("Colour by")).to_have_value("cpu")
