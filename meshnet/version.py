@@ -1,4 +1,4 @@
 """The single source of the package version."""
 
-__version__ = "0.5.0"
+__version__ = "0.6.0"
 """The release, which follows Semantic Versioning."""

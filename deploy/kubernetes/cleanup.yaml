@@ -37,7 +37,7 @@ spec:
       tolerations: [{operator: Exists}]
       containers:
         - name: cleanup
-          image: "localhost/meshnet:0.5.0"
+          image: "localhost/meshnet:0.6.0"
           imagePullPolicy: IfNotPresent
           # Capabilities alone grant neither /dev/net/tun nor write access to /proc/sys.
           securityContext: {privileged: true}
