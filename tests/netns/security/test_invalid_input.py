@@ -60,6 +60,7 @@ from netns.fixtures.tools import (
     kill_node,
     list_log_lines,
     memory_bytes,
+    pings,
     tcp_connection,
     udp_socket,
     wait_until,
@@ -531,7 +532,11 @@ def test_invalid_datagrams_are_counted_by_drop_reason(
 @pytest.fixture
 def recorded(attacked: LabMesh, victim: LabHost) -> list[bytes]:
     """Capture data datagrams of live sessions that are addressed to the victim."""
+    # A veth pair passes a UDP GSO batch whole, and a capture would take it for one datagram.
+    attacked.underlay.hub.ip("link set port1 gso_max_segs 1")
     with Capture(attacked.underlay.hub, "port1") as capture:
+        # The sender batches the datagrams of this burst.
+        assert pings(attacked.hosts[1].namespace, victim.overlay_ipv4, "-c", "20", "-l", "20")
 
         def seen() -> list[bytes]:
             return [
