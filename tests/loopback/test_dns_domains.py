@@ -9,6 +9,7 @@ from loopback.test_backup import apply, assert_refused, export, run_with_node, w
 from loopback.test_dns_forwarding import drop_query, respond_with, send_query, server
 from loopback.test_locked_mesh import PSK, until, with_site
 
+from meshnet.crdt.record_map import RecordMap
 from meshnet.errors import MembershipError, MeshError
 from meshnet.features.dns.domains import DomainStore, parse_servers
 from meshnet.features.dns.server import forwarder
@@ -137,4 +138,23 @@ async def test_lock_keeps_the_domains_and_only_admins_change_them(site):
         await store.apply(last)
     await until(lambda: "last.example" in table.list_names())
     assert set(table.list_names()) == {"office.example", "last.example"}
+    following.cancel()
+
+
+@with_site
+async def test_store_whose_channel_cannot_be_opened_keeps_no_reader_waiting(site):
+    class OtherMap(RecordMap):
+        pass
+
+    reader = await site.start("reader", psk=PSK)
+    writer = await site.start("writer", reader, psk=PSK)
+    reader.channel(SERVICES.name, OtherMap)
+    await write(writer, RECORD % b"", SERVICES, "domain:office.example")
+    await reader.wait_for_channel(*SERVICES)
+
+    store = DomainStore(reader)
+    assert store.is_behind
+    following = asyncio.create_task(store.follow())
+    await store.is_loaded.wait()
+    assert not store.is_behind
     following.cancel()
