@@ -60,17 +60,20 @@ def classify_remotes(
         routes += map(_parse_ipv6_route, _read_rows(net_dir / "ipv6_route"))
     routes.sort(key=lambda each: (-each.network.prefixlen, each.metric))
 
-    def find_device(address: Address) -> bytes:
-        return next((each.device for each in routes if address in each.network), b"")
-
-    mesh_devices = set(map(find_device, own))
+    # A default route matches the own addresses too, whichever interface has them.
+    specific = [each for each in routes if each.network.prefixlen]
+    mesh_devices = {_find_device(specific, each) for each in own}
     unrouted, diverted = [], []
     for address in (each for each in remotes if each not in own):
-        if not (device := find_device(address)):
+        if not (device := _find_device(routes, address)):
             unrouted.append(str(address))
         elif device not in mesh_devices:
             diverted.append(str(address))
     return ContainerRoutes(tuple(unrouted), tuple(diverted))
+
+
+def _find_device(routes: Sequence[_Route], address: Address) -> bytes:
+    return next((each.device for each in routes if address in each.network), b"")
 
 
 def _read_rows(path: Path) -> list[list[bytes]]:

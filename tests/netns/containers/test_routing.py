@@ -1,6 +1,7 @@
 """Multicast and mesh traffic use the mesh interface, wherever the default route leads."""
 
 import itertools
+import json
 import socket
 import struct
 from contextlib import closing
@@ -175,6 +176,8 @@ def test_docker_routes_survive_a_node_restart_and_allow_a_second_network(docker)
     run_container(docker, "app", "shop")
     assert_served(docker, "10.33.6.6", "ip netns exec far curl -sm 3")
     assert_served(docker, "10.33.6.6", "docker exec app busybox timeout 3 wget -qO-")
+    report = json.loads(docker.run("meshnet diagnose app 10.33.6.6:80 --json").stdout)
+    assert [c["status"] for c in report["checks"] if c["check"] == "endpoint"] == ["ok"], report
     assert not get_docker_device(docker, "db", GROUPS[0]).startswith("ethmesh")
     docker.check_output(f"{COMMAND} install --docker --nickname restarted")
     docker.check_output("docker network connect shop db && docker network connect db app")
