@@ -10,7 +10,7 @@
 . "$(dirname "$0")/lib.sh"
 
 demo_tools='iproute2 iputils-ping iperf3'
-test_tools='bind9-dnsutils binutils curl dnsmasq-base dnsperf ethtool iputils-arping kmod musl-tools netbase nftables openssh-client passt procps slirp4netns tcpdump unzip zstd'
+test_tools='bind9-dnsutils binutils curl dnsmasq-base dnsperf ethtool iputils-arping kmod musl-tools netbase nftables openssh-client procps slirp4netns tcpdump unzip zstd'
 # Without a font, text has no size in the browser. ufw, firewalld and Compose 1 run on Debian's Python, and
 # Compose also needs its distutils. The installer's tests link shared libraries.
 system_tools='chromium-headless-shell fonts-dejavu-core libc6-dev python3-setuptools'
@@ -32,7 +32,6 @@ is_there() {
     netbase) [ -s /etc/protocols ] ;; # nftables recommends it, and needs it to reload its own listing.
     nftables) command -v nft ;;
     openssh-client) command -v ssh ;;
-    passt) command -v pasta ;;
     libc6-dev) [ -e "$(cc -print-file-name=crti.o)" ] ;;
     python3-setuptools) /usr/bin/python3 -c 'import distutils.spawn' ;;
     qemu-system-x86) command -v qemu-system-x86_64 ;;

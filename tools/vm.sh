@@ -2,6 +2,7 @@
 # Prepares parts of Debian's releases in .venv/engines/vm: tools/vm.sh PART...
 #   kernel-SUITE[-ARCHITECTURE]  the kernel, its modules, and an initramfs that mounts the root file system by 9p
 #   nft-SUITE                    nft with its libraries
+#   pasta-SUITE                  pasta with its libraries
 #   nats-SUITE, valkey-SUITE     nats-server or valkey-server with its libraries
 #   docker-SUITE                 dockerd, its client and containerd, which run with this host's libraries and runc
 # tests/vm/machine.py boots the kernels. A part appears only when it is complete, and a part that exists is kept.
@@ -105,6 +106,7 @@ END
 }
 
 build_nft() { build_program "$1" nft nftables; }
+build_pasta() { build_program "$1" pasta passt; }
 build_nats() { build_program "$1" nats-server nats-server; }
 # valkey-server is a link to a program in valkey-tools.
 build_valkey() { build_program "$1" valkey-server valkey-tools valkey-server; }
@@ -119,8 +121,8 @@ build_docker() {
 }
 
 for part; do
-  [[ $part =~ ^(kernel|nft|nats|valkey|docker)-([a-z]+)(-([a-z0-9]+))?$ ]] ||
-    die 'usage: tools/vm.sh kernel-SUITE[-ARCHITECTURE]|nft-SUITE|nats-SUITE|valkey-SUITE|docker-SUITE...'
+  [[ $part =~ ^(kernel|nft|pasta|nats|valkey|docker)-([a-z]+)(-([a-z0-9]+))?$ ]] ||
+    die 'usage: tools/vm.sh kernel-SUITE[-ARCHITECTURE]|nft-SUITE|pasta-SUITE|nats-SUITE|valkey-SUITE|docker-SUITE...'
   [ ! -e "$parts/$part" ] || continue
   say "unpacking Debian's $part into .venv/engines/vm"
   "build_${BASH_REMATCH[1]}" "${BASH_REMATCH[2]}" "${BASH_REMATCH[4]:-amd64}"

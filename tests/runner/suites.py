@@ -38,7 +38,7 @@ SETUPS = {
     "test": "tools/engines.sh test",
     "system": "tools/deps.sh system && tools/engines.sh system",
     "deep": "tools/deps.sh deep && tools/engines.sh deep",
-    "kernels": "tools/vm.sh kernel-bullseye kernel-trixie nft-forky",
+    "kernels": "tools/vm.sh kernel-bullseye kernel-trixie nft-forky pasta-trixie",
     "debian": "tools/debian-root.sh trixie && tools/debian-root.sh bookworm",
     "arm64": "tools/vm.sh kernel-bookworm-arm64 && tools/vm-root.sh arm64",
     "application": "tools/application.sh",

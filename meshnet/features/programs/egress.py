@@ -44,34 +44,20 @@ _START_POLL_S = 0.01
 # The overlay rarely gains a network.
 _POLL_INTERVAL_S = 1.0
 _TABLE = "meshnet_egress"
-# The timeout covers the first retransmissions of a SYN.
-_SET_OPTIONS = "flags dynamic, timeout; timeout 5s; size 65535;"
-# input: Debian 12's pasta delivers any sender's datagrams to a port that the command has used.
-# output: Debian 12's pasta refuses a connection by a RST without ACK, which TCP ignores (RFC 9293
-# section 3.10.7.3). The chain therefore refuses the retransmitted SYN.
+# input: a translator may deliver any sender's datagrams to a port that the command has used.
 # forward: a new namespace inherits net.ipv4.ip_forward from the host.
 # postrouting: a socket that is bound to the device bypasses the routes.
-# Debian 12's pasta sends all replies to the last source address that it saw, even to `::`.
+# pasta sends all replies to the last source address that it saw, even to `::`.
 _RULES = """
 table inet {table}
 delete table inet {table}
 table inet {table} {{
-  set refused4 {{ typeof ip daddr . tcp dport . tcp sport; {set_options} }}
-  set refused6 {{ typeof ip6 daddr . tcp dport . tcp sport; {set_options} }}
   chain input {{
     type filter hook input priority filter;
     iifname != "{device}" accept
-    tcp flags == rst update @refused4 {{ ip saddr . tcp sport . tcp dport }}
-    tcp flags == rst update @refused6 {{ ip6 saddr . tcp sport . tcp dport }}
     ct state established,related accept
     icmpv6 type {{ nd-neighbor-solicit, nd-neighbor-advert }} accept
     drop
-  }}
-  chain output {{
-    type filter hook output priority filter;
-    tcp flags & syn == 0 accept
-    ip daddr . tcp dport . tcp sport @refused4 reject with tcp reset
-    ip6 daddr . tcp dport . tcp sport @refused6 reject with tcp reset
   }}
   chain forward {{
     type filter hook forward priority filter; policy drop;
@@ -106,9 +92,6 @@ class Pasta:
     # pasta answers ARP and neighbour discovery for any address.
     gateways: Mapping[int, Address] = {4: ip_address("169.254.32.1"), 6: ip_address("fe80::1")}
 
-    def __init__(self, warning: str = "") -> None:
-        self.warning = warning
-
     def build_command(self, sources: Mapping[int, Address], ready: IO[bytes]) -> list[str]:
         command = [
             *(self.name, "--foreground", "--quiet", "--pid", ready.name),
@@ -130,7 +113,7 @@ class Pasta:
 class Slirp4netns:
     """slirp4netns(1)."""
 
-    name, warning = "slirp4netns", ""
+    name = "slirp4netns"
     # libslirp takes the second address of each of its networks, and accepts any source address.
     gateways: Mapping[int, Address] = {4: ip_address("169.254.33.2"), 6: ip_address("fe80::2")}
 
@@ -146,18 +129,20 @@ class Slirp4netns:
 
 
 def _select_translator() -> Pasta | Slirp4netns:
-    """Return a current pasta, else slirp4netns, else an old pasta. Raises JoinError."""
-    has_pasta = shutil.which(Pasta.name) is not None
-    if has_pasta and _read_pasta_date() >= _MIN_PASTA_DATE:
-        return Pasta()
+    """Return slirp4netns, else a current pasta. Raises JoinError.
+
+    On a heavily loaded host, pasta 2025-05-03 can stall a bulk upload, or deliver it incorrectly.
+    """
     if shutil.which(Slirp4netns.name) is not None:
         return Slirp4netns()
-    if not has_pasta:
+    if shutil.which(Pasta.name) is None:
         raise JoinError("--egress needs slirp4netns or pasta: install slirp4netns or passt")
-    return Pasta(
-        "this version of pasta corrupts the reply to a client that half-closes its TCP "
-        "connection: install slirp4netns, or passt 2025-05-03 or later"
-    )
+    if _read_pasta_date() < _MIN_PASTA_DATE:
+        raise JoinError(
+            "--egress cannot use this version of pasta, which corrupts the reply to a client "
+            "that half-closes its TCP connection: install slirp4netns"
+        )
+    return Pasta()
 
 
 def _read_pasta_date() -> str:
@@ -197,8 +182,6 @@ class EgressGateway:
     async def start(self, addresses: Addresses, own: Sequence[Address]) -> None:
         """Start the process, and add the default routes. Raises MeshError or OSError."""
         translator = await asyncio.to_thread(_select_translator)
-        if translator.warning:
-            self._warn(translator.warning)
         await self._exclude_overlay(addresses)
         sources = _FALLBACK_SOURCES | {each.version: each for each in own}
         has_ipv6 = await asyncio.to_thread(links.has_ipv6, "default")
@@ -264,9 +247,7 @@ class EgressGateway:
 def _load_firewall(overlay: Collection[Network]) -> None:
     drops = "\n".join(f"{IP_FAMILIES[each.version]} daddr {each} drop" for each in overlay)
     try:
-        nftables.load(
-            _RULES.format(table=_TABLE, device=DEVICE, overlay=drops, set_options=_SET_OPTIONS)
-        )
+        nftables.load(_RULES.format(table=_TABLE, device=DEVICE, overlay=drops))
     except FastPathError as error:
         remedy = "install the package nftables, or omit --egress"
         raise JoinError(f"cannot load the firewall for --egress ({error}): {remedy}") from None

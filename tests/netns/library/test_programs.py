@@ -541,7 +541,8 @@ def query(host, port=8080, kind=SOCK_STREAM, timeout_s={TIMEOUT_S}, device=b""):
         print("timeout" if isinstance(error, TimeoutError) else "failed")
 """
 OUTSIDE = Underlay.ipv4(2), Underlay.ipv6(2)
-TRANSLATORS = re.compile("pas[st]|slirp4netns")
+# tools/vm.sh starts pasta through its own dynamic linker.
+TRANSLATORS = re.compile("pasta|ld-linux|slirp4netns")
 
 
 def build_command(script, *options):
@@ -552,8 +553,7 @@ def build_command(script, *options):
 @pytest.fixture
 def _outside(world):
     """Run a server at the `OUTSIDE` addresses, which are on the underlay."""
-    for program in "pasta", "slirp4netns":
-        require(program, "sh", "-c", f"command -v {program}")
+    require("slirp4netns", "slirp4netns", "--version")
     with Backend(world.two.namespace, "outside"):
         yield
 
@@ -566,15 +566,18 @@ def list_processes(namespace):
     return {int(row[2]): row[3] for row in rows if row[:2] == [inode, str(USER)]}
 
 
-@pytest.fixture(params=["installed", pytest.param("pasta", marks=deep_only)])
+@pytest.fixture(params=["slirp4netns", pytest.param("pasta", marks=deep_only)])
 def _translator(request, monkeypatch):
-    """Let `--egress` select its program, or make it take the installed pasta for a current one."""
+    """Leave `--egress` only Debian 13's pasta, or offer it slirp4netns beside a failing pasta."""
+    wrappers = {"pasta": "#!/bin/sh\necho 2026_01_01"}
     if request.param == "pasta":
-        wrapper = '#!/bin/sh\n[ $1 != --version ] || exec echo 2026_01_01\nexec /usr/bin/pasta "$@"'
-        monkeypatch.setattr(programs, "WRAPPERS", {"pasta": wrapper})
+        pasta = Path(sys.prefix, "engines/vm/pasta-trixie/bin/pasta")
+        require("`tools/vm.sh pasta-trixie`", str(pasta), "--version")
+        wrappers = {"pasta": f'#!/bin/sh\nexec {pasta} "$@"', "slirp4netns": None}
+    monkeypatch.setattr(programs, "WRAPPERS", wrappers)
 
 
-@pytest.mark.usefixtures("_outside")
+@pytest.mark.usefixtures("_outside", "_translator")
 def test_half_closed_connection_gets_its_whole_reply_once(world):
     script = f"""
         client = create_connection(("{OUTSIDE[0]}", 7002), {TIMEOUT_S})
@@ -596,13 +599,12 @@ def test_half_closed_connection_gets_its_whole_reply_once(world):
 
 @deep_only
 @pytest.mark.usefixtures("_outside")
-def test_an_old_pasta_runs_with_a_warning_that_names_slirp4netns(world, monkeypatch):
-    wrapper = '#!/bin/sh\n[ $1 != --version ] || exec echo 2024_12_11\nexec /usr/bin/pasta "$@"'
-    monkeypatch.setattr(programs, "WRAPPERS", {"pasta": wrapper})
-    hide = 'mount --bind /dev/null "$(command -v slirp4netns)"'
-    command = build_command(f'query("{OUTSIDE[0]}")', "--egress")
-    result = run_as_user(world.laptop, *command, setup=hide)
-    assert (result.returncode, result.stdout) == (0, "outside\n")
+def test_an_old_pasta_is_refused(world, monkeypatch):
+    wrappers = {"pasta": "#!/bin/sh\necho 2024_12_11", "slirp4netns": None}
+    monkeypatch.setattr(programs, "WRAPPERS", wrappers)
+    result = run_as_user(world.laptop, *build_command('print("started")', "--egress"))
+    assert result.returncode
+    assert not result.stdout
     assert "slirp4netns" in result.stderr
 
 
