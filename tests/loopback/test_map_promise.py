@@ -9,7 +9,7 @@ from loopback.test_shared_map import mesh, reserve_address, run
 
 from meshnet import TEXT
 from meshnet.core.engine import departures
-from meshnet.core.gossip.channels import manager, open_channel, validation
+from meshnet.core.gossip.channels import collector, manager, open_channel, validation
 from meshnet.core.gossip.state import replica
 from meshnet.crdt import Counter, OrMap
 from meshnet.errors import DeliveryError, LocalProtocolError, StateError
@@ -64,6 +64,21 @@ def list_troubles(peer):
 
 
 # Confirmations and stops.
+
+
+def test_short_job_finishes_its_collection_before_it_stops(monkeypatch):
+    monkeypatch.setattr(manager, "BATCH_ENTRIES", 1)
+    monkeypatch.setattr(manager, "OPEN_ENTRIES", 1)
+    monkeypatch.setattr(collector, "ADOPTION_BATCH_ENTRIES", 1)
+
+    async def test():
+        async with mesh() as stayer:
+            keys = list(map(str, range(300)))
+            await put_all(stayer, dict.fromkeys(keys, bytes(500)))
+            second = await put_all(stayer, dict.fromkeys(keys[10:], b"new"))
+            assert stayer._engine.gossip.replica.channel(("m", OrMap.name)).keys() == {second}
+
+    run(test)
 
 
 def test_replica_with_a_state_stores_a_write_before_it_confirms():
