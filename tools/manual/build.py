@@ -1,7 +1,8 @@
 """Build the manual's site with Zensical (`make docs`): build.py DIRECTORY.
 
 The site has the README and every file that its links lead to, at their paths in the repository. A
-broken link or anchor fails the build. Pagefind provides the search.
+broken link or anchor fails the build. MiniSearch, which npm installs, provides the search: it ranks
+the sections by any word of a query, and also indexes the readers' phrases in questions.toml.
 """
 
 import json
@@ -9,24 +10,32 @@ import re
 import shutil
 import subprocess
 import sys
+import textwrap
+import tomllib
 from collections.abc import Iterator
-from html import escape, unescape
-from itertools import groupby
+from html import unescape
 from os.path import normpath
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-ROOT = Path(__file__).resolve().parents[2]
+HERE = Path(__file__).resolve().parent
+ROOT = HERE.parents[1]
 INDEX = ROOT / "docs/README.md"
 # `make docs` writes the API reference into the finished site.
 API_ENTRY = '{"All public names" = "api/index.html"}'
 LIST_ITEM = re.compile(r"(?:-|\d+\.) ")
-# The URL prefixes of each search index; the first match wins. search.js weights the indexes.
-SEARCH_INDEXES = {
-    "internals": ("docs/internals/", "CONTRIBUTING/", "tests/", "benchmarks/"),
-    "reference": ("docs/reference/", "CHANGELOG/"),
-    "guides": ("",),
+# The factor of a section's score, by the prefixes of its URL; the first match wins.
+SEARCH_WEIGHTS = {
+    ("docs/internals/", "CONTRIBUTING/", "tests/", "benchmarks/"): 0.35,
+    ("docs/reference/", "CHANGELOG/"): 0.7,
+    ("",): 1.0,
 }
+# The module and the licence of each package in package.json, which the site serves itself.
+LIBRARY_FILES = {
+    "minisearch": ("dist/es/index.js", "LICENSE.txt"),
+    "stemmer": ("index.js", "license"),
+}
+MAX_EXCERPT_CHARACTERS = 170  # Two lines of a result, or five on a phone.
 LOCAL_LINK = re.compile(r"\]\(([^):#\s]+)(?:#[^)]*)?\)")
 
 
@@ -87,53 +96,87 @@ def format_navigation() -> str:
     return f"[{', '.join(tabs)}]"
 
 
-def write_search_documents(page: list[dict[str, str]], directory: Path) -> None:
-    """Write a file for each section of a page, because Pagefind ranks whole files.
+def read_questions() -> dict[str, str]:
+    """Return the phrases of questions.toml by the URL of their section."""
+    questions = {}
+    for page, sections in tomllib.loads((HERE / "questions.toml").read_text("utf-8")).items():
+        url = page.removesuffix("README.md").replace(".md", "/")
+        for anchor, phrases in sections.items():
+            questions[url if anchor == "top" else f"{url}#{anchor}"] = phrases
+    return questions
 
-    Pagefind requires every word of a query, so one more file has the whole page. It answers a
-    question whose words are in no single section.
+
+def strip_markup(html: str) -> str:
+    return " ".join(unescape(re.sub("<[^>]*>", " ", re.sub("</?code>", "", html))).split())
+
+
+def list_search_documents(
+    sections: list[dict[str, str]], questions: dict[str, str]
+) -> Iterator[dict[str, str | float]]:
+    """Yield a document for each section that Zensical has extracted, with its readers' questions.
+
+    Exit if a question belongs to a section that does not exist.
     """
-    top, *sections = page
-    whole = f"<h1>{top['title']}</h1>{top['text']}"
-    bodies = {}
+    titles = {each["location"]: strip_markup(each["title"]) for each in sections}
+    if missing := sorted(questions.keys() - titles.keys()):
+        sys.exit(f"docs: tools/manual/questions.toml names missing sections: {', '.join(missing)}")
     for section in sections:
-        anchor = section["location"].partition("#")[2]
-        bodies[f"#{anchor}"] = f"<h1>{section['title']}</h1>{section['text']}"
-        whole += f'<h2 id="{anchor}">{section["title"]}</h2>{section["text"]}'
-    bodies["index.html"] = whole
+        url = section["location"]
+        text = strip_markup(section["text"])
+        if not text and url not in questions:
+            continue  # The heading only groups its subsections.
+        yield {
+            "id": url,
+            "title": titles[url],
+            "page": titles[url.partition("#")[0]],
+            "text": text,
+            "questions": questions.get(url, ""),
+            "excerpt": textwrap.shorten(text, MAX_EXCERPT_CHARACTERS, placeholder=" …"),
+            "weight": next(each for urls, each in SEARCH_WEIGHTS.items() if url.startswith(urls)),
+        }
 
-    title = escape(unescape(top["title"]))
-    head = f'<html lang="en"><meta data-pagefind-meta="page[content]" content="{title}">'
-    directory.mkdir(parents=True, exist_ok=True)
-    for name, body in bodies.items():
-        (directory / name).write_text(f"{head}<body>{body}</body></html>", encoding="utf-8")
+
+def install_search_libraries(work: Path) -> None:
+    """Install the locked npm packages in ``work``, and copy their modules into its site."""
+    for name in "package.json", "package-lock.json":
+        shutil.copy(HERE / name, work)
+    options = "--ignore-scripts", "--prefer-offline", "--no-audit", "--no-update-notifier"
+    if subprocess.run(
+        ("npm", "ci", "--loglevel=error", *options), cwd=work, check=False
+    ).returncode:
+        sys.exit("docs: cannot install the search libraries: check the access to npm's registry")
+    for package, names in LIBRARY_FILES.items():
+        target = work / "site/search" / package
+        target.mkdir()
+        for name in names:
+            shutil.copy(work / "node_modules" / package / name, target)
 
 
-def build_search_indexes(site: Path, work: Path) -> None:
-    """Index the sections that Zensical has extracted from the site's pages."""
-    sections = json.loads((site / "search.json").read_text(encoding="utf-8"))["items"]
-    for url, page in groupby(sections, lambda each: each["location"].partition("#")[0]):
-        name = next(name for name, prefixes in SEARCH_INDEXES.items() if url.startswith(prefixes))
-        write_search_documents(list(page), work / name / url)
-    for name in SEARCH_INDEXES:
-        options = "--site", work / name, "--output-path", site / "pagefind" / name
-        command = sys.executable, "-m", "pagefind", "--quiet", "--glob", "**/{#*,*.html}", *options
-        subprocess.run(command, check=True)
+def write_search_index(work: Path) -> None:
+    """Index the site in ``work`` with the modules and the settings that a browser uses."""
+    sections = json.loads((work / "site/search.json").read_text(encoding="utf-8"))["items"]
+    documents = json.dumps(list(list_search_documents(sections, read_questions())))
+    script = shutil.copy(HERE / "write_index.js", work)
+    with (work / "site/search/index.json").open("wb") as index:
+        subprocess.run(("node", script), input=documents.encode(), stdout=index, check=True)
 
 
 def main() -> None:
     if len(sys.argv) != 2:
         sys.exit(__doc__)
-    template = Path(__file__).with_name("zensical.toml").read_text(encoding="utf-8")
+    if subprocess.run((ROOT / "tools/deps.sh", "docs"), check=False).returncode:
+        sys.exit(1)  # The script has named the remedy.
+    template = (HERE / "zensical.toml").read_text(encoding="utf-8")
     config = template.replace("[project]\n", f"[project]\nnav = {format_navigation()}\n")
     with TemporaryDirectory() as work:
         copy_sources(Path(work, "source"))
-        shutil.copytree(Path(__file__).with_name("overrides"), Path(work, "overrides"))
+        shutil.copytree(HERE / "overrides", Path(work, "overrides"))
         Path(work, "zensical.toml").write_text(config, encoding="utf-8")
         command = sys.executable, "-m", "zensical", "build", "--strict"
         if subprocess.run(command, cwd=work, check=False).returncode:
             sys.exit("docs: cannot build the site: correct the pages that are named above")
-        build_search_indexes(Path(work, "site"), Path(work))
+        install_search_libraries(Path(work))
+        write_search_index(Path(work))
         shutil.rmtree(sys.argv[1], ignore_errors=True)
         shutil.move(Path(work, "site"), sys.argv[1])
 
