@@ -1,10 +1,9 @@
 #!/usr/bin/env bash
-# Installs the Debian packages that a purpose lacks: tools/deps.sh demo|docs|test|system|deep
+# Installs the Debian packages that a purpose lacks: tools/deps.sh demo|test|system|deep
 #   demo    the tools that `make demo` needs
-#   docs    npm, which installs the libraries of the manual's search
 #   test    the demo's tools, and the small tools that tests use; tools/engines.sh unpacks the large ones
-#   system  also npm, a browser, the distribution's Python and the C library's development files
-#   deep    also QEMU, mmdebstrap for Debian's root file systems, and cpio for tools/vm.sh
+#   system  also a browser, the distribution's Python and the C library's development files
+#   deep    also QEMU, mmdebstrap for Debian's root file systems, cpio for tools/vm.sh, and npm for the manual's search
 # It removes nothing and starts no daemon. Without root or a working apt-get, it names the packages to install.
 
 # shellcheck source=tools/lib.sh
@@ -14,8 +13,8 @@ demo_tools='iproute2 iputils-ping iperf3'
 test_tools='bind9-dnsutils binutils curl dnsmasq-base dnsperf ethtool iputils-arping kmod musl-tools netbase nftables openssh-client procps slirp4netns tcpdump unzip zstd'
 # Without a font, text has no size in the browser. ufw, firewalld and Compose 1 run on Debian's Python, and
 # Compose also needs its distutils. The installer's tests link shared libraries.
-system_tools='chromium-headless-shell fonts-dejavu-core libc6-dev npm python3-setuptools'
-deep_tools='cpio mmdebstrap qemu-system-arm qemu-system-x86'
+system_tools='chromium-headless-shell fonts-dejavu-core libc6-dev python3-setuptools'
+deep_tools='cpio mmdebstrap npm qemu-system-arm qemu-system-x86'
 
 # Check for the program, not the package, so that other installation methods count too.
 is_there() {
@@ -53,11 +52,10 @@ lacking() {
 
 case ${1:-} in
   demo) wanted=$demo_tools ;;
-  docs) wanted=npm ;;
   test) wanted="$demo_tools $test_tools" ;;
   system) wanted="$demo_tools $test_tools $system_tools" ;;
   deep) wanted="$demo_tools $test_tools $system_tools $deep_tools" ;;
-  *) die 'usage: tools/deps.sh demo|docs|test|system|deep' ;;
+  *) die 'usage: tools/deps.sh demo|test|system|deep' ;;
 esac
 
 # shellcheck disable=SC2086  # word splitting is intended
@@ -73,6 +71,5 @@ fi
 # shellcheck disable=SC2086  # word splitting is intended
 absent=$(lacking $wanted)
 [ -n "$absent" ] || exit 0
-[ "$1" != docs ] || die "cannot build the manual's search without npm: install Node.js 26"
 # The demo reports what it skips.
 [ "$1" = demo ] || say "tests that need these missing Debian packages are skipped: $absent" >&2

@@ -12,6 +12,7 @@ import pytest
 from playwright.sync_api import expect
 
 from support.browser import PHONE_WIDTH, overflows_horizontally
+from support.prerequisites import require
 from support.tree import ROOT
 
 BUILD = ROOT / "tools/manual/build.py"
@@ -29,6 +30,7 @@ ANSWERS = {
 @pytest.fixture(scope="module")
 def address(tmp_path_factory):
     """Serve the site below a path prefix, as GitHub Pages does."""
+    require("npm", "npm", "--version")
     root = tmp_path_factory.mktemp("manual")
     subprocess.run([sys.executable, BUILD, root / "site"], check=True)
     handler = partial(SimpleHTTPRequestHandler, directory=root)

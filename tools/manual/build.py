@@ -164,8 +164,8 @@ def write_search_index(work: Path) -> None:
 def main() -> None:
     if len(sys.argv) != 2:
         sys.exit(__doc__)
-    if subprocess.run((ROOT / "tools/deps.sh", "docs"), check=False).returncode:
-        sys.exit(1)  # The script has named the remedy.
+    if shutil.which("npm") is None:
+        sys.exit("docs: cannot build the manual's search without npm: install Node.js 26")
     template = (HERE / "zensical.toml").read_text(encoding="utf-8")
     config = template.replace("[project]\n", f"[project]\nnav = {format_navigation()}\n")
     with TemporaryDirectory() as work:
