@@ -7,9 +7,9 @@ import pytest
 
 from meshnet import testing
 from meshnet.testing import Cluster, strategies
-from support.pages import flat, page, python_blocks, section
+from support.pages import flat, page, python_blocks
 
-PAGE = section(page("guides/library.md"), "Test kit")
+PAGE = page("reference/test-kit.md")
 WORDS = re.compile(r"\w+").findall
 CLUSTER_EXAMPLE, HYPOTHESIS_EXAMPLE = python_blocks(PAGE)
 
