@@ -143,7 +143,8 @@ class Failures:
     def _drop_symptoms(self, reports: dict[Failure, _Report]) -> dict[Failure, _Report]:
         """Drop each failure for which a more specific one between the same ends is as recent.
 
-        The specific failure lasts as long as the symptoms that it replaces.
+        Once the neighbour entry has expired, unanswered SYNs continue as unanswered ARP requests.
+        These requests first extend the unanswered connections, and later replace them.
         """
         causes: dict[tuple[str, str, int], list[Failure]] = defaultdict(list)
         for failure in reports:
@@ -160,16 +161,17 @@ class Failures:
             related = causes.get((failure.client, failure.server, failure.port))
             if failure.outcome not in (REFUSED, UNANSWERED) or not related:
                 continue
-            cause = max(related, key=lambda each: reports[each].last)
-            if reports[cause].last >= report.last - ACTIVE_S:
+            unanswered = [each for each in related if each.outcome == UNANSWERED and each in kept]
+            cause_at = max(reports[each].last for each in related)
+            # A cause that has ended explains only a symptom that was reported late.
+            has_ended = not unanswered and cause_at <= self._state.time - ACTIVE_S
+            if report.last <= cause_at + (STEP_S if has_ended else ACTIVE_S):
                 kept.pop(failure, None)
-                if cause in kept and kept[cause].last < report.last:
-                    kept[cause] = kept[cause]._replace(last=report.last)
-                continue
-            # Once the neighbour entry has expired, unanswered SYNs continue as unanswered ARP.
-            for each in related:
-                if each.outcome == UNANSWERED:
-                    kept.pop(each, None)
+                for each in unanswered:
+                    kept[each] = kept[each]._replace(last=max(kept[each].last, report.last))
+            else:
+                for each in unanswered:
+                    del kept[each]
         return kept
 
     def _list_ends(self, failure: Failure) -> Iterator[tuple[str, str, int]]:
