@@ -282,7 +282,8 @@ def test_error_of_a_node_is_shown_as_a_sentence(show, small):
     render = """async (text) => {
       const { renderError } = await import("./sections.js");
       const { element, render } = await import("./markup.js");
-      render(element("gap"), renderError(text));
-      return element("gap").innerHTML;
+      render(element("gap"), renderError("Heading", text));
+      return element("gap").firstChild.innerHTML;
     }"""
-    assert page.evaluate(render, "run `ss <b>`") == "Run <code>ss &lt;b&gt;</code>."
+    expected = "<b>Heading</b> Run <code>ss &lt;b&gt;</code>."
+    assert page.evaluate(render, "run `ss <b>`") == expected

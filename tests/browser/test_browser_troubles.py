@@ -16,6 +16,7 @@ from support.browser import (
     troubles,
     unfold_notes,
     wait_for_js,
+    wait_for_reconnect,
 )
 from support.emulated_mesh import UPTIME_S, EmulatedMesh, get_peer_name
 from support.emulated_node import View
@@ -23,6 +24,8 @@ from support.graph_geometry import read_labels
 
 Show = Callable[..., Page]
 StartView = Callable[[EmulatedMesh], View]
+
+APPLY_DELTA = "(delta) => liveView.stream.handlers.delta({ at: liveView.mesh().at, ...delta })"
 
 
 def test_troubles_are_sorted_by_severity_then_age(show: Show, trouble: View) -> None:
@@ -111,11 +114,10 @@ def test_new_trouble_is_announced_and_resolved_one_is_struck_through(
     view.mesh.end_trouble("birch", "disk")
     resolved = page.locator("#troubles s")
     expect(resolved).to_have_text("birch: the disk is full.")
-    inject = "(troubles) => liveView.stream.handlers.delta({ at: liveView.mesh().at, troubles })"
     note = {"id": "n", "level": "note", "rank": 99, "since": 0, "about": [], "text": "Active."}
-    page.evaluate(inject, {"put": [note]})
+    page.evaluate(APPLY_DELTA, {"troubles": {"put": [note]}})
     expect(page.locator("#troubles li")).to_contain_text(["Active.", "Resolved."])
-    page.evaluate(inject, {"gone": ["n"]})
+    page.evaluate(APPLY_DELTA, {"troubles": {"gone": ["n"]}})
     page.clock.fast_forward(9900)
     expect(resolved).to_have_count(2)
     page.clock.fast_forward(100)
@@ -177,6 +179,20 @@ def test_relayed_link_that_has_lost_a_probe_is_only_a_note(
     expect(page.locator(".icon.warn")).to_have_count(0)
 
 
+def test_only_a_direct_path_is_marked_as_lossy(show: Show, start_view: StartView) -> None:
+    mesh = sample_meshes.small()
+    mesh.change_link("ash", "birch", ago_s=5, path="", loss=0.25)
+    mesh.change_link("ash", "cedar", ago_s=5, state="retrying", path="", loss=0.25)
+    mesh.change_link("birch", "cedar", ago_s=5, path="fastpath", loss=0.25)
+    page = show(start_view(mesh), f"view=list&rows=links&on={get_peer_name('ash')}")
+    expect(troubles(page)).to_have_count(1)
+    expect(page.locator("#list .icon.warn")).to_have_count(1)
+    expect(page.get_by_role("table", name="Connections", exact=True)).to_contain_text("25")
+    expect(page.locator("#panel .warn")).to_have_count(0)
+    page.evaluate("(id) => { location.hash = `on=${id}`; }", get_peer_name("cedar"))
+    expect(page.locator("#panel strong.warn")).to_have_count(1)
+
+
 def test_note_that_continues_on_other_hosts_is_not_resolved(
     show: Show, start_view: StartView
 ) -> None:
@@ -193,11 +209,77 @@ def test_note_that_continues_on_other_hosts_is_not_resolved(
 def test_trouble_of_a_lost_host_is_not_resolved(show: Show, start_view: StartView) -> None:
     mesh = sample_meshes.small()
     mesh.add_trouble("birch", "disk", "the disk is full", ago_s=60)
+    mesh.add_trouble("birch", "relayed", "frames are relayed", get_peer_name("ash"), ago_s=60)
+    mesh.change_container("api", health="unhealthy", ago_s=60)
     page = show(start_view(mesh), fake_clock=True)
-    expect(troubles(page)).to_contain_text(["disk"])
-    mesh.lose_host("birch")
-    expect(troubles(page)).not_to_contain_text(["disk"])
+    unfold_notes(page)
+    expect(troubles(page)).to_have_count(3)
+    # The stream of a dead host ends before the mesh declares that host unreachable.
+    with mesh.lock:
+        record = mesh.records.pop("birch")
+    expect(troubles(page)).to_have_text(["api is unhealthy."])
+    with mesh.lock:
+        mesh.records["birch"] = record
+        mesh.lose_host("birch")
+    expect(troubles(page)).to_contain_text(["birch is unreachable"])
     assert page.locator("#troubles li").count() == 1
+
+    # The other hosts witness the return, even before the record of birch arrives.
+    with mesh.lock:
+        mesh.add_host("birch", "192.0.2.11", "home")
+        del mesh.records["birch"]
+    expect(page.locator("#troubles s")).to_contain_text(["birch is unreachable"])
+
+
+def test_trouble_is_not_resolved_by_a_restart_of_the_serving_node(
+    show: Show, start_view: StartView
+) -> None:
+    mesh = sample_meshes.small()
+    mesh.add_trouble("birch", "disk", "the disk is full", ago_s=60)
+    mesh.add_trouble("cedar", "fan", "the fan has stopped", ago_s=60)
+    view = start_view(mesh)
+    page = show(view, fake_clock=True, may_fail=True)
+    expect(troubles(page)).to_have_count(2)
+    view.node.stop()
+    expect(page.locator("#outage")).to_be_visible()
+    # The record of birch is late, and the new node of cedar has not yet raised its trouble.
+    del mesh.records["birch"]
+    mesh.change_host("cedar", since=mesh.now() + 1)
+    mesh.end_trouble("cedar", "fan")
+    view.node.start()
+    wait_for_reconnect(page)
+    expected = "No known faults, but the view has no report from birch."
+    expect(page.locator("#troubles")).to_have_text(expected)
+
+
+@pytest.mark.parametrize(("server", "resolved"), [("db", 0), ("cache", 1)])
+def test_failure_that_changes_its_id_is_resolved_only_if_its_ends_change(
+    show: Show, small: View, server: str, resolved: int
+) -> None:
+    page = show(small, fake_clock=True)
+    failure = {"level": "bad", "since": 0, "text": "It fails.", "mark": "web: unanswered"}
+    first = failure | {"id": "a", "about": ["syn", "web", "db"]}
+    second = failure | {"id": "b", "about": ["arp", "web", server]}
+    page.evaluate(APPLY_DELTA, {"troubles": {"put": [first]}})
+    page.evaluate(APPLY_DELTA, {"troubles": {"put": [second], "gone": ["a"]}})
+    assert page.locator("#troubles s").count() == resolved
+
+
+def test_replay_that_fails_is_repeated_when_the_stream_returns(
+    show: Show, start_view: StartView
+) -> None:
+    view = start_view(sample_meshes.trouble())
+    page = show(view, may_fail=True)
+    marker = page.locator("#markers [title*='db-2 down']")
+    expect(marker).to_be_visible()
+    view.node.stop()
+    expect(page.locator("#outage")).to_be_visible()
+    marker.click()
+    expect(page.locator("#gap")).to_contain_text("The page could not load")
+    view.node.start()
+    expect(page.locator("#gap")).to_be_hidden()
+    assert page.evaluate("Date.now() / 1000 - liveView.mesh().at > 150")
+    expect(troubles(page).first).to_contain_text("db-2")
 
 
 @pytest.mark.parametrize(("width", "gesture"), [(1280, "click"), (PHONE_WIDTH, "tap"), (1280, "")])

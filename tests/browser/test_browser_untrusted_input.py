@@ -111,6 +111,29 @@ def test_escaped_in_tooltips_groups_and_url(
     expect_plain_text(page, "#panel", build_payload("name"))
 
 
+def test_commands_of_a_node_are_code_and_names_keep_their_backticks(
+    show: Show, start_view: Callable[[EmulatedMesh], View]
+) -> None:
+    hosts = [("ash", "192.0.2.1", ""), ("birch", "192.0.2.2", "")]
+    mesh = EmulatedMesh("home", "ash", hosts, {"web": Service("web", ["birch"])})
+    command = build_payload("command").replace("{0}", "")
+    text = f"Run `{command}` <hr>."
+    mesh.change_host("birch", blind=text)
+    mesh.add_trouble("birch", "disk", text, ago_s=60, advice=text)
+    mesh.add_trouble("birch", "fan", "the fan has stopped", ago_s=60, advice=text, command="ls")
+    mesh.fail("lookup", "web", "a`b`c", detail="NXDOMAIN")
+    page = show(start_view(mesh), "view=list")
+    expect_plain_text(page, "#troubles", "resolve a`b`c")
+    expect(page.locator("#troubles code")).to_have_text([command] * 3)
+    expect(page.locator("#legend code")).to_have_text([command])
+    find_row(page, "web").click()
+    expect(page.locator("#panel .reason code")).to_have_text([command])
+    page.locator("#panel dd").get_by_role("button", name="birch").click()
+    expect_details(page, "Host", "birch")
+    expect(page.locator("#panel code")).to_have_text([command] * 4)
+    expect_plain_text(page, "#panel", f"Run {command} <hr>.")
+
+
 def test_invalid_url_options_are_ignored(show: Show, small: View) -> None:
     page = show(
         small,

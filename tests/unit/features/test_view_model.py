@@ -1,13 +1,15 @@
 """The live view's data model, built from the records of all hosts."""
 
+import asyncio
 import json
 from itertools import combinations
+from unittest.mock import Mock
 
 import pytest
 
 from meshnet._util.trouble_kinds import get_kind
-from meshnet.containers.targets import Target
 from meshnet.features.view.codec import ChangeLogOverflow, RecordEncoder, encode_line
+from meshnet.features.view.collector import Collector
 from meshnet.features.view.facts import (
     NETWORK,
     AddressFact,
@@ -28,6 +30,8 @@ from meshnet.features.view.model.timeline import build_timeline
 from meshnet.features.view.model.traffic import TrafficModel
 from meshnet.features.view.record import MAX_FLOWS, MAX_LOGGED_CHANGES, FactStore, Record
 from meshnet.features.view.series import STEPS
+from meshnet.http.streams import pack_event
+from meshnet.ids import TRANSIENT
 from support.view_client import PageState
 from support.view_records import FakeCluster, get_peer_name
 
@@ -489,7 +493,25 @@ def test_deltas_add_up_to_the_snapshot(cluster: FakeCluster):
         assert vars(page) == vars(PageState(json.loads(json.dumps(encoder.snapshot()))))
 
 
-def test_name_that_was_cut_ends_with_an_ellipsis(cluster: FakeCluster):
-    id_ = Target.named("n" * 80).id
-    cluster.add("ash", id_, "10.32.0.9", names=())
-    assert f"{id_}…" in cluster.build_page_state().named("things")
+def test_host_is_silent_only_while_the_view_expects_its_record(cluster: FakeCluster):
+    cluster.sync()
+    cluster.state.end_stream(get_peer_name("birch"), "It does not respond.", cluster.time)
+    for name in "late", "program":
+        cluster.set_up(name, is_up=True)
+    cluster.state.end_stream(get_peer_name("program"), "", cluster.time)
+    hosts = cluster.build_page_state().named("hosts")
+    assert {name for name, host in hosts.items() if host.get("silent")} == {"birch", "late"}
+
+
+def test_collector_reports_once_that_a_program_sends_no_record():
+    mesh = Mock(connected_peers=lambda: ["p"], get_capabilities=lambda: {"p": TRANSIENT})
+    collector = Collector(mesh, Mock(), "view")
+    for _ in range(2):
+        asyncio.run(collector._reconcile_subscriptions(Mock()))
+    assert collector._events.get_nowait() == pack_event("silent", ["p", ""])
+    assert collector._events.empty()
+
+
+def test_endpoint_without_a_dns_name_is_named_by_its_exact_id(cluster: FakeCluster):
+    cluster.add("ash", "n" * 40, "10.32.0.9", names=())
+    assert "n" * 40 in cluster.build_page_state().named("things")

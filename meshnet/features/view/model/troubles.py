@@ -11,7 +11,6 @@ from typing import NamedTuple
 
 from meshnet._util.trouble_kinds import Scope, get_kind
 from meshnet.features.view.facts import TroubleFact
-from meshnet.features.view.links import DIRECT_PATHS, is_lossy
 from meshnet.features.view.model.entities import (
     Item,
     Items,
@@ -137,14 +136,9 @@ def _iter_reports(state: MeshState) -> Iterator[TroubleReport]:
 
 
 def _iter_lossy_links(state: MeshState, links: Items) -> Iterator[TroubleReport]:
-    """Yield a trouble for each link that is drawn as lossy. Nodes report only a higher loss.
-
-    A relayed path loses its first probes while the routes converge. Any lasting loss is that of
-    one of its hops, which has its own trouble.
-    """
+    """Yield a trouble for each link that is drawn as lossy. Nodes report only a higher loss."""
     for link in links.values():
-        is_direct = link["state"] == "established" and link["path"] in DIRECT_PATHS
-        if is_direct and is_lossy(link["loss"]):
+        if link.get("lossy"):
             advice = "Check the network between the two hosts."
             trouble = TroubleFact("packets-lost", 0.0, "", link["b"], advice)
             yield TroubleReport(state.time, link["a"], trouble)

@@ -104,6 +104,7 @@ function applyTime() {
 
 function update() {
   banner.update(live);
+  playback.retryFailedRequest();
   const isLarge = live.omitted.hosts > 0;
   defaultView ??= isLarge || narrowScreen.matches ? "list" : GRAPH_VIEW;
   draw();

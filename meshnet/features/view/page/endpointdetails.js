@@ -24,7 +24,7 @@ export function describeEndpoint(context, endpoint) {
   const error = contents?.error || (isContainer(endpoint) && hostItem?.usage_error);
   const body = [
     hostItem?.blind && renderReason("Its host does not sample traffic", hostItem.blind),
-    error && renderReason("Usage data is incomplete", renderError(error)),
+    error && renderError("Usage data is incomplete", error),
     renderTrafficChart(context, endpoint),
     renderContainerUsage(context, endpoint),
     renderProperties(context, endpoint),

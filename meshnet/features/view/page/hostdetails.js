@@ -16,7 +16,7 @@ export function describeHost(context, host) {
   const isLocal = (id) => mesh.endpoints.get(id)?.host === host.id;
   const body = [
     host.blind && renderReason("Traffic is not sampled", host.blind),
-    host.usage_error && renderReason("Usage data is incomplete", renderError(host.usage_error)),
+    host.usage_error && renderError("Usage data is incomplete", host.usage_error),
     host.state === "up" && !(host.blind && host.rate === 0) && renderTrafficChart(context, host),
     renderHostUsage(context, host),
     propertyList([

@@ -4,7 +4,7 @@
 import { getHeatOpacity } from "./drawblocks.js";
 import { formatNumber, formatRate, joinList, pluralise } from "./format.js";
 import { METRICS } from "./heat.js";
-import { element, html, render } from "./markup.js";
+import { element, html, render, renderCode } from "./markup.js";
 import { GRAPH_VIEW } from "./options.js";
 import { icon } from "./severity.js";
 
@@ -49,7 +49,7 @@ function describeUnsampledHosts(mesh) {
   const lines = all.slice(0, MAX_REASONS).map(([reason, names]) => {
     const named = names.slice(0, MAX_NAMED_HOSTS).map((name) => html`<b>${name}</b>`);
     if (names.length > named.length) named.push(`${names.length - named.length} more`);
-    return html`${icon("warn")} Traffic is not sampled on ${joinList(named)}. ${reason}`;
+    return html`${icon("warn")} Traffic is not sampled on ${joinList(named)}. ${renderCode(reason)}`;
   });
   const others = all.slice(MAX_REASONS).flatMap(([, names]) => names).length;
   if (others > 0) lines.push(`Also not sampled on ${pluralise(others, "other host")}: see their details.`);

@@ -3,8 +3,6 @@
 
 import { bySeverity, getWorseLevel, isFault } from "./severity.js";
 
-export const LOSS_THRESHOLD = 0.02;
-
 // The status for a trouble's `condition`. The first one that applies is displayed.
 const CONDITIONS = new Map([
   ["unhealthy", "unhealthy"],
@@ -13,10 +11,7 @@ const CONDITIONS = new Map([
   ["restarted", "restarted"],
 ]);
 
-const isIndirect = ({ path }) => path === "relay" || path === "tcp";
-
-/** Return true for a direct path with loss. The loss of any other path is that of its hops. */
-export const isLossy = (link) => link.loss > LOSS_THRESHOLD && !isIndirect(link);
+export const isIndirect = ({ path }) => path === "relay" || path === "tcp";
 
 export const isReady = (backend) => backend.state === "ready";
 
@@ -65,6 +60,6 @@ export function assessEndpoint({ state, health, hostItem }, finding) {
 
 function getLinkLevel(link, troubleLevel) {
   if (link.state !== "established") return troubleLevel ? "bad" : "";
-  if (isLossy(link)) return troubleLevel === "note" ? "note" : "warn";
+  if (link.lossy) return troubleLevel === "note" ? "note" : "warn";
   return isIndirect(link) ? "note" : "";
 }

@@ -6,7 +6,7 @@
 
 import { formatPercent, formatPort, formatRate } from "./format.js";
 import { FEW_GROUPS, ROW_HEIGHT } from "./layout.js";
-import { isDown, isLossy } from "./levels.js";
+import { isDown } from "./levels.js";
 import { byRateDescending } from "./mesh.js";
 import { routeLines, samplePoints } from "./routing.js";
 import { getWorseLevel } from "./severity.js";
@@ -96,7 +96,7 @@ function buildInnerLines(scene, inner) {
 function buildLinkLine(scene, { id, a, b, via, level, link }) {
   const stops = [a, ...via, b].filter((each) => scene.blocks.has(each)).map((each) => scene.blocks.get(each));
   const detour = link.path === "tcp" ? "over TCP" : "relayed";
-  const degradation = isLossy(link) ? `${formatPercent(link.loss)} loss` : detour;
+  const degradation = link.lossy ? `${formatPercent(link.loss)} loss` : detour;
   const problem = link.state === "established" ? degradation : "link down";
   const words = [problem, `${stops[0].group.name} – ${stops.at(-1).group.name}`];
   return { key: id, ids: [id], stops: stops.map(getHeaderStop), level, words, isDirected: false };

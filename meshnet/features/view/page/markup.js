@@ -20,6 +20,11 @@ export function html(parts, ...values) {
   return new Markup(parts.map((part, index) => part + toHtml(values[index])).join(""));
 }
 
+/** Render a node's text, which has its commands in backticks. */
+export function renderCode(text) {
+  return text && text.split(/`([^`]+)`/).map((part, index) => (index % 2 === 1 ? html`<code>${part}</code>` : part));
+}
+
 export const element = (id) => document.getElementById(id);
 
 /** Set a node's text only if it differs, because screen readers announce every write. */

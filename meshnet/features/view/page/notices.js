@@ -1,7 +1,7 @@
 // Notices for a lost stream, for a time without data, and for a mesh that has only one host.
 
 import { formatTime, joinList } from "./format.js";
-import { button, element, html, render } from "./markup.js";
+import { button, element, html, render, renderCode } from "./markup.js";
 import { RETENTION_S } from "./playback.js";
 import { icon } from "./severity.js";
 
@@ -21,7 +21,7 @@ function renderOutage({ waitS, isTimeout, isForbidden, reason }, live) {
   }
   // Hide the countdown from screen readers, which would read the alert again every second.
   const retry = html`<span aria-hidden="true">Retrying ${waitS > 0 ? `in ${waitS} s` : "now"}.</span>`;
-  const detail = reason && html`<span class="muted">${reason}</span>`;
+  const detail = reason && html`<span class="muted">${renderCode(reason)}</span>`;
   if (!live) {
     const hint = isTimeout && "If it is behind a proxy, disable response buffering.";
     return html`<b>This host is not responding.</b> ${hint} ${retry} ${detail}`;
@@ -40,11 +40,16 @@ function renderOtherViews(live) {
     <code>meshnet view --lasting</code> there prints its token.`;
 }
 
-/** Replace the mesh with a notice while the replayed time has no data. */
-export function drawHistoryGap(live, { hasNoData, time }) {
+/** Replace the mesh with a notice while the page has no data for the replayed time. */
+export function drawHistoryGap(live, { hasNoData, hasFailed, time }) {
   document.body.classList.toggle("no-data", hasNoData);
   element("gap").hidden = !hasNoData;
   if (!hasNoData) return;
+  if (hasFailed) {
+    render(element("gap"), html`<b>The page could not load ${formatTime(time)}.</b>
+      It repeats the request as soon as ${live.name(live.self)} responds.`);
+    return;
+  }
   const isRecent = live.since > live.at - RETENTION_S && time > live.at - RETENTION_S;
   const reason = isRecent
     ? `Its node started at ${formatTime(live.since)}. Another host's view may have that time.`
@@ -59,7 +64,7 @@ export function drawOnboarding(mesh) {
   if (!isSingleHost) return;
   const self = mesh.name(mesh.self);
   const { file, note, command } = mesh.join;
-  const copyStep = note || (file && html`Copy <code>${file}</code> from ${self} to the second host.`);
+  const copyStep = renderCode(note) || (file && html`Copy <code>${file}</code> from ${self} to the second host.`);
   const firstStep = !mesh.isLocked && copyStep;
   const where = mesh.isLocked ? "an admin" : "the second host";
   // Allow line breaks between arguments, but not at the hyphens of an option.

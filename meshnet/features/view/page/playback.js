@@ -18,12 +18,15 @@ export class Playback {
   mesh = null;
   /** True if the mesh at the requested time is unknown. */
   hasNoData = false;
+  /** True if the last request failed, so that the server may still have the data. */
+  hasFailed = false;
   #windowS = null;
   #requests;
 
   constructor(onChange) {
     this.#requests = new RequestCoalescer("v1/live/at", THROTTLE_MS, (snapshot, { t }) => {
-      this.hasNoData = !snapshot || snapshot.hosts.length === 0 || Math.abs(snapshot.at - t) > MAX_OFFSET_S;
+      this.hasFailed = !snapshot;
+      this.hasNoData = this.hasFailed || snapshot.hosts.length === 0 || Math.abs(snapshot.at - t) > MAX_OFFSET_S;
       if (!this.hasNoData) this.mesh = new Mesh(snapshot);
       onChange();
     });
@@ -32,6 +35,10 @@ export class Playback {
   goTo(time) {
     this.time = time;
     this.#requests.request({ t: Math.round(time), window: this.#windowS });
+  }
+
+  retryFailedRequest() {
+    if (this.hasFailed) this.goTo(this.time);
   }
 
   setWindow(windowS) {
@@ -45,5 +52,6 @@ export class Playback {
     this.time = null;
     this.mesh = null;
     this.hasNoData = false;
+    this.hasFailed = false;
   }
 }

@@ -6,7 +6,7 @@ import { compareNames, formatAge, formatCores, formatDuration, formatNumber, for
 import { formatRate, formatState, pluralise } from "./format.js";
 import { groupId } from "./ids.js";
 import { isReady } from "./levels.js";
-import { button, html } from "./markup.js";
+import { button, html, renderCode } from "./markup.js";
 import { isContainer } from "./mesh.js";
 import { bySeverity, icon } from "./severity.js";
 import { numberColumn, table, textColumn, withNote } from "./widgets.js";
@@ -27,12 +27,11 @@ const RUNTIME_LABELS = "Runtime labels";
 
 export const linkTo = ({ mesh }, id, text = mesh.name(id)) => button("goTo", id, text);
 
-export const renderReason = (heading, reason) => html`<p class="reason"><b>${heading}</b> ${reason}</p>`;
+export const renderReason = (heading, reason) => html`<p class="reason"><b>${heading}</b> ${renderCode(reason)}</p>`;
 
-/** Render a node's error message, which is a lower-case clause with commands in backticks, as a sentence. */
-export function renderError(text) {
-  const sentence = text.replace(/^./, (first) => first.toUpperCase()).replace(/\.?$/, ".");
-  return sentence.split(/`([^`]+)`/).map((part, index) => (index % 2 === 1 ? html`<code>${part}</code>` : part));
+/** Render a node's error message, which is a lower-case clause, as a sentence. */
+export function renderError(heading, text) {
+  return renderReason(heading, text.replace(/^./, (first) => first.toUpperCase()).replace(/\.?$/, "."));
 }
 
 export function formatStateAge({ mesh }, { state, since }) {

@@ -2,7 +2,7 @@
 
 import { formatAge, formatDuration, formatNumber, pluralise } from "./format.js";
 import { getSelectableId, troubleId } from "./ids.js";
-import { announce, button, element, html, render } from "./markup.js";
+import { announce, button, element, html, render, renderCode } from "./markup.js";
 import { bySeverity, icon, isFault } from "./severity.js";
 
 // Above this number, the last slot becomes a button that shows the rest.
@@ -13,11 +13,14 @@ const MAX_SYMPTOMS = 2;
 const RESOLVED_MS = 10_000;
 const PLACEHOLDER = /(\{\{|\}\}|\{ago\}|\{\d+\})/;
 
+// Only nodes put commands in backticks. In any other trouble, a backtick is part of a name.
+const renderText = ({ kind }, text) => (kind ? renderCode(text) : text);
+
 /** Expand a trouble's text template. Doubled braces are escapes, because the text includes untrusted input. */
 export function renderMessage(mesh, trouble) {
   return trouble.text.split(PLACEHOLDER).map((part, index) => {
     const isPlaceholder = index % 2 === 1;
-    if (!isPlaceholder) return part;
+    if (!isPlaceholder) return renderText(trouble, part);
     if (part === "{{" || part === "}}") return part[0];
     if (part === "{ago}") return formatDuration(mesh.at - trouble.since);
     const id = trouble.about[Number(part.slice(1, -1))];
@@ -26,7 +29,9 @@ export function renderMessage(mesh, trouble) {
 }
 
 /** Render a trouble's remedy. Failures that have stopped need none, and show when they last occurred. */
-export function renderRemedy(mesh, { todo, command, on, ended }) {
+export function renderRemedy(mesh, trouble) {
+  const { command, on, ended } = trouble;
+  const todo = renderText(trouble, trouble.todo);
   if (ended) return `Ended: the last failure was ${formatAge(mesh.at - ended)}.`;
   if (!command) return todo;
   return html`${todo} <button class="copy" data-action="copy" data-value="${command}" title="Copy">${command}</button>
@@ -63,6 +68,22 @@ function isSameProblem(one, other) {
   return one.about.includes(other.about[0]) || other.about.includes(one.about[0]);
 }
 
+/** Return the ids of the hosts from whose records the view learns that a trouble continues. */
+function listWitnesses(mesh, { about }) {
+  const hostIds = about.flatMap((id) => {
+    const link = mesh.links.get(id);
+    if (link) return [link.a, link.b];
+    const endpoint = mesh.endpoints.get(mesh.failures.get(id)?.from ?? id);
+    if (endpoint) return [endpoint.host];
+    // Other hosts report the troubles about a lost or refused host.
+    return mesh.hosts.get(id)?.state === "up" ? [id] : [];
+  });
+  return [mesh.self, ...hostIds];
+}
+
+/** Return true if a host streams its record, and its node has run since `time`. A new node raises troubles late. */
+const isReporting = (host, time) => host?.state === "up" && !host.silent && host.since <= time;
+
 export class TroubleBanner {
   isExpanded = false;
   /** The ids of the headlines that list all their symptoms. */
@@ -85,7 +106,8 @@ export class TroubleBanner {
     for (const trouble of listHeadlines(live)) {
       // Unless a node reported the cause, a remaining symptom succeeds its headline.
       const ids = [trouble, ...(trouble.kind ? [] : listSymptoms(live, trouble))].map(({ id }) => id);
-      this.#active.set(trouble.id, { ...trouble, ids, message: renderMessage(live, trouble) });
+      const [message, witnesses] = [renderMessage(live, trouble), listWitnesses(live, trouble)];
+      this.#active.set(trouble.id, { ...trouble, ids, message, witnesses, seenAt: live.at });
     }
     const all = [...live.troubles.values()];
     const persists = (trouble) => all.some((each) => trouble.ids.includes(each.id) || isSameProblem(trouble, each));
@@ -96,9 +118,8 @@ export class TroubleBanner {
     const added = [...this.#active.values()].filter((trouble) => !before.has(trouble.id));
     if (added.length > 0) announce(`New trouble: ${added.map((trouble) => trouble.mark).join(", ")}`);
     for (const trouble of before.values()) {
-      // The troubles of a lost host are unknown, not resolved.
-      const isUnknown = live.hosts.get(trouble.about[0])?.state === "gone";
-      if (!isUnknown && !persists(trouble)) this.#retainResolved({ ...trouble, isResolved: true });
+      const isKnown = trouble.witnesses.every((id) => isReporting(live.hosts.get(id), trouble.seenAt));
+      if (isKnown && !persists(trouble)) this.#retainResolved({ ...trouble, isResolved: true });
     }
   }
 
@@ -131,7 +152,7 @@ export class TroubleBanner {
     if (isLong) items.push(html`<li>${button("toggleTroubles", "", more, "link more")}</li>`);
     const omitted = describeOmittedFailures(mesh);
     render(element("troubles"), [
-      !hasFault && !omitted && html`<p><b>Healthy</b>${summariseHealth(mesh)}</p>`,
+      !hasFault && !omitted && renderHealth(mesh),
       items.length > 0 && html`<ol class="${hidden.length > 0 && "truncated"}">${items}</ol>`,
       omitted && html`<p>${omitted}</p>`,
     ]);
@@ -165,6 +186,13 @@ function renderSymptoms(mesh, headline, isUnfolded) {
 function renderResolved(trouble) {
   return html`<li class="resolved">${icon(trouble.level, 15)}
     <div><s>${trouble.message}</s><p>Resolved.</p></div></li>`;
+}
+
+function renderHealth(mesh) {
+  const silent = [...mesh.hosts.values()].filter((host) => host.silent);
+  if (silent.length === 0) return html`<p><b>Healthy</b>${summariseHealth(mesh)}</p>`;
+  const hosts = silent.length === 1 ? silent[0].name : pluralise(silent.length, "host");
+  return html`<p><b>No known faults</b>, but the view has no report from ${hosts}.</p>`;
 }
 
 /** Continue the word "Healthy" with a summary of the links, which exist only between hosts that communicate. */

@@ -1,7 +1,7 @@
 // Widgets shared by the details panel, the list and the tooltip: property lists, tables, states and link paths.
 
 import { formatPercent, formatPort } from "./format.js";
-import { LOSS_THRESHOLD, isReady } from "./levels.js";
+import { isIndirect, isReady } from "./levels.js";
 import { button, html } from "./markup.js";
 import { isContainer } from "./mesh.js";
 import { icon } from "./severity.js";
@@ -69,7 +69,7 @@ export function formatPath(mesh, link) {
 }
 
 export function renderPath(mesh, link) {
-  return [["relay", "tcp"].includes(link.path) && [icon("note", 11), " "], formatPath(mesh, link)];
+  return [isIndirect(link) && [icon("note", 11), " "], formatPath(mesh, link)];
 }
 
 export function formatCipher(link) {
@@ -79,6 +79,5 @@ export function formatCipher(link) {
 
 export function renderLoss({ loss, level }) {
   const text = formatPercent(loss);
-  const isHigh = loss > LOSS_THRESHOLD && level !== "note";
-  return isHigh ? html`<strong class="warn">${icon("warn", 11)} ${text}</strong>` : text;
+  return level === "warn" ? html`<strong class="warn">${icon("warn", 11)} ${text}</strong>` : text;
 }
