@@ -2,12 +2,14 @@
 
 import asyncio
 import json
-from itertools import combinations
+from itertools import chain, combinations, repeat
+from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
 
 from meshnet._util.trouble_kinds import get_kind
+from meshnet.containers.targets import Target
 from meshnet.features.view.codec import ChangeLogOverflow, RecordEncoder, encode_line
 from meshnet.features.view.collector import Collector
 from meshnet.features.view.facts import (
@@ -21,6 +23,7 @@ from meshnet.features.view.facts import (
     TroubleFact,
 )
 from meshnet.features.view.flows.rows import FlowTable
+from meshnet.features.view.flows.subscription import follow_mesh
 from meshnet.features.view.model.cluster_state import INVENTORY
 from meshnet.features.view.model.deltas import DeltaEncoder
 from meshnet.features.view.model.entities import get_service_name
@@ -493,6 +496,26 @@ def test_deltas_add_up_to_the_snapshot(cluster: FakeCluster):
         assert vars(page) == vars(PageState(json.loads(json.dumps(encoder.snapshot()))))
 
 
+def test_name_that_was_cut_ends_with_an_ellipsis(cluster: FakeCluster):
+    id_ = Target.named("n" * 80).id
+    cluster.add("ash", id_, "10.32.0.9", names=())
+    assert f"{id_}…" in cluster.build_page_state().named("things")
+
+
+def test_flows_wait_for_the_record_of_a_node_but_not_of_a_program(cluster: FakeCluster):
+    events = [SimpleNamespace(name="silent", value=[get_peer_name("program"), ""])]
+    cluster.state = Mock(
+        receive=lambda *line: events.append(SimpleNamespace(name="said", value=line[:2]))
+    )
+    cluster.set_up("program", is_up=True)
+    cluster.sync()
+    cluster.sync()
+    client = Mock(follow=lambda _: chain(events, repeat(SimpleNamespace(name="heartbeat"))))
+    state = next(follow_mesh(client, Mock()))
+    assert state.facts.keys() == state.hosts.keys() - {get_peer_name("program")}
+    assert not any("blind" in each for each in state.hosts.values())
+
+
 def test_host_is_silent_only_while_the_view_expects_its_record(cluster: FakeCluster):
     cluster.sync()
     cluster.state.end_stream(get_peer_name("birch"), "It does not respond.", cluster.time)
@@ -510,8 +533,3 @@ def test_collector_reports_once_that_a_program_sends_no_record():
         asyncio.run(collector._reconcile_subscriptions(Mock()))
     assert collector._events.get_nowait() == pack_event("silent", ["p", ""])
     assert collector._events.empty()
-
-
-def test_endpoint_without_a_dns_name_is_named_by_its_exact_id(cluster: FakeCluster):
-    cluster.add("ash", "n" * 40, "10.32.0.9", names=())
-    assert "n" * 40 in cluster.build_page_state().named("things")

@@ -53,7 +53,8 @@ def _follow_stream(client: Client) -> Iterator[MeshState]:
         started_at = time.monotonic()
         cluster.expire_before(time.time() - RETENTION_S)
         state = MeshState(cluster, time.time())
-        hosts = (each for each in state.hosts.values() if each["state"] == "up")
+        # A program is up, but neither streams a record nor counts as silent.
+        hosts = (e for e in state.hosts.values() if e["id"] in state.facts or "silent" in e)
         missing = [each for each in hosts if each["id"] not in synced and "blind" not in each]
         is_waiting = is_waiting and bool(missing) and started_at < deadline
         if not is_waiting:
