@@ -62,7 +62,7 @@ def generate_application(base: Json, seed: int) -> Json:
             "target": "10.9.9.9",
         },
     ]
-    link = {**base["links"][0], "a": "host-0", "b": "host-1", "loss": 0.09}
+    link = {**base["links"][0], "a": "host-0", "b": "host-1", "loss": 0.09, "lossy": True}
     return {
         **base,
         "network": f"random-{seed}",
