@@ -73,7 +73,9 @@ async def serve(app: FastAPI) -> AsyncIterator[dict[str, Mesh]]:
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(relay())
         yield {"mesh": mesh}
-        await mesh.stop()
+        # The peer has logged the loss, such as that of a `touch` while all workers stop.
+        with suppress(errors.DeliveryError):
+            await mesh.stop()
 
 
 app = FastAPI(lifespan=serve)

@@ -3,6 +3,7 @@
 import secrets
 import time
 from collections.abc import Iterator
+from contextlib import ExitStack
 
 import pytest
 from chat import serve
@@ -50,6 +51,16 @@ def test_logout_holds_after_a_partition(workers: Workers) -> None:
     while b.get("/me", headers=ann).status_code != 401:
         assert time.monotonic() < deadline
     assert a.get("/me", headers=ann).status_code == 401
+
+
+def test_worker_stops_although_no_other_has_its_last_write(
+    workers: Workers, caplog: pytest.LogCaptureFixture
+) -> None:
+    ann = log_in(workers[0], "ann")
+    with ExitStack() as partition, TestClient(FastAPI(lifespan=serve)) as worker:
+        partition.enter_context(isolate(worker.app_state["mesh"]))
+        assert worker.post("/logout", headers=ann).status_code == 200
+    assert "writes not replicated" in caplog.text
 
 
 @pytest.mark.parametrize("headers", [{}, {"cookie": "session=unknown"}])

@@ -124,6 +124,7 @@ def test_chat_passes_its_own_tests(tmp_path: Path) -> None:
             "after_a_partition",
         ),
         ("await authenticate(session)", "session", "needs_a_session"),
+        ("suppress(errors.DeliveryError)", "suppress()", "its_last_write"),
         ("except ValueError", "except KeyError", "too_long"),
         ("if session in sessions:", "if session:", "ends_an_open_chat"),
     ],
