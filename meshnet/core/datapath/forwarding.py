@@ -402,6 +402,8 @@ class Forwarder:
 
     def _snoop(self, frame: bytes, ingress: PeerName | None, now: float) -> bool:
         """Learn from a broadcast or multicast frame; return False if it must not be forwarded."""
+        if frame.startswith(self.conflicts.probe_mac, MAC_BYTES):
+            return False  # A loop has returned our probe, which draws replies in each round.
         self._observe_claims(frame, ingress, now)
         if (snooper := self.multicast.snooper) is None:
             return True

@@ -6,7 +6,7 @@ import pytest
 
 from meshnet.core.engine.diagnostics import find_troubles
 from meshnet.core.engine.symptoms import CONFLICT_TTL_S, CONVERGENCE_S, Symptoms
-from meshnet.core.switch.announce import build_announcement
+from meshnet.core.switch.announce import build_address_probe, build_announcement
 from meshnet.core.switch.conflict_detector import compute_probe_mac
 from meshnet.crdt import LwwMap
 from meshnet.errors import DropReason
@@ -400,6 +400,14 @@ def test_brief_overlap_and_vrrp_backup_are_no_conflict(own_mac: bytes, overlap_s
     run_machines(machines[1:], watchers, 2)
     assert run_machines(machines[1:], watchers, 10) == 1
     assert [watcher.poll() for watcher in watchers] == [[]] * 3
+
+
+def test_probe_does_not_circulate_in_a_loop() -> None:
+    prober, bridged, _ = hosts = meshed(Cluster(), 3)
+    probe = build_address_probe(bytes(4), compute_probe_mac(prober.name), to=BROADCAST)
+    bridged.send(probe)  # A cable joins the two hosts' segments.
+    prober.cluster.run_for(2)
+    assert [host.frames.count(probe) for host in hosts] == [0, 0, 1]
 
 
 def test_mac_that_migrates_is_no_conflict() -> None:
