@@ -33,7 +33,7 @@ async def run(node):
         return undescribed
 
     admission.add_hook(admit)
-    admission.set_label_keys(["com.example.operators.tier"])
+    admission.set_label_keys(["com.example.operators.tier"], "observer")
     observe()  # The ports may have synced before this feature started.
     with admission.on_change.subscribe(observe):
         yield Parts(routes={{("GET", "/v1/undescribed"): report}})
