@@ -160,9 +160,8 @@ def _list_system_parts() -> Iterator[Part]:
 
 
 def _list_deep_parts() -> Iterator[Part]:
+    options = "--timeout 600"
     for tier in (*ROOTLESS_TIERS, "browser", "netns", "portable", "uml", "vm"):
-        # At its low priority, a part without deadlines can get as little as a tenth of a core.
-        options = f"--timeout {3600 if tier in _TIERS_WITHOUT_DEADLINES else 600}"
         files = [(tier, f"tests/{tier}")] if tier in _UNDIVIDED_TIERS else list_files(tier)
         for name, path in files:
             setups = _DEEP_SETUPS.get(name) or _DEEP_SETUPS.get(tier, ["test"])
