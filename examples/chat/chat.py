@@ -73,7 +73,7 @@ async def serve(app: FastAPI) -> AsyncIterator[dict[str, Mesh]]:
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(relay())
         yield {"mesh": mesh}
-        # The peer has logged the loss, such as that of a `touch` while all workers stop.
+        # `stop` logs a warning if no other worker has the last writes. A retry cannot save them.
         with suppress(errors.DeliveryError):
             await mesh.stop()
 

@@ -405,7 +405,7 @@ def test_brief_overlap_and_vrrp_backup_are_no_conflict(own_mac: bytes, overlap_s
 def test_probe_does_not_circulate_in_a_loop() -> None:
     prober, bridged, _ = hosts = meshed(Cluster(), 3)
     probe = build_address_probe(bytes(4), compute_probe_mac(prober.name), to=BROADCAST)
-    bridged.send(probe)  # A cable joins the two hosts' segments.
+    bridged.send(probe)  # A second layer-2 path connects the two hosts' bridges.
     prober.cluster.run_for(2)
     assert [host.frames.count(probe) for host in hosts] == [0, 0, 1]
 
