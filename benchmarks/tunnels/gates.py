@@ -160,7 +160,7 @@ def check(results: Results, gates: Iterable[Gate] = GATES) -> tuple[str, bool]:
         all_passed &= verdict == "pass"
         (row, tunnel, metric), (other_row, baseline, _) = gate.metric, gate.baseline
         label = f"{tunnel} / {baseline}" if row == other_row else f"{tunnel} / in {other_row}"
-        lines.append(f"{verdict:13}{row:15}{metric:16}{label:34}{detail}\n")
+        lines.append(f"{verdict:13}{row:19}{metric:16}{label:34}{detail}\n")
     return "".join(lines), all_passed
 
 
