@@ -195,14 +195,6 @@ def test_gate_without_a_common_round_is_not_measured(results: Results) -> None:
     assert line.startswith("NOT MEASURED")
 
 
-def test_results_without_round_numbers_yield_the_ratio_of_medians(results: Results) -> None:
-    record_rates(results, ours=[10, 20, 30], theirs=[20, 40, 10])
-    for entry in results.tunnels("http").values():
-        for turn in entry["rounds"]:
-            del turn["round"]
-    assert results.compare("http", "requests_per_s", "ours", "theirs") == Ratio(1, 1, 1)
-
-
 def test_recorded_results_can_be_rendered_and_checked() -> None:
     recorded = Results(ROOT / "benchmarks/results/tunnels.json")
     assert f"(x {NEWEST_NEBULA})" in table.render(recorded, ROWS, NEWEST_NEBULA)

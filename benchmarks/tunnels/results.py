@@ -93,21 +93,13 @@ class Results:
         }
 
     def compare(self, row: str, metric: str, tunnel: str, baseline: str) -> Ratio | None:
-        """Return the ratio of two tunnels within the rounds that both completed, or None.
-
-        Results without round numbers cannot be paired, so they yield the ratio of their medians.
-        """
+        """Return the ratio of two tunnels within the rounds that both completed, or None."""
         ours, theirs = (
             [turn for turn in self._list_valid_turns(row, name) if metric in turn]
             for name in (tunnel, baseline)
         )
-        if not (ours and theirs):
-            return None
-        if "round" in ours[0]:
-            bases = {turn["round"]: turn[metric] for turn in theirs}
-            pairs = [(turn[metric], bases.get(turn["round"])) for turn in ours]
-        else:
-            pairs = [(self.medians(row, tunnel)[metric], self.medians(row, baseline)[metric])]
+        bases = {turn["round"]: turn[metric] for turn in theirs}
+        pairs = [(turn[metric], bases.get(turn["round"])) for turn in ours]
         return summarise_ratios([value / base for value, base in pairs if base])
 
     def _list_valid_turns(self, row: str, tunnel: str) -> list[Metrics]:
